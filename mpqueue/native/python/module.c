@@ -1,6 +1,6 @@
 /* module.c - Module setup and module-level functions.
  *
- * The module uses multi-phase initialization, heap types and the limited API of Python 3.11,
+ * The module uses multi-phase initialization, heap types and the limited API of Python 3.14,
  * except on free-threaded Python.
  *
  * Each subfolder is a layer that may use only itself and the layers before it: support, handle,
@@ -42,7 +42,7 @@ static int run_confirmation(void *arg)
     struct confirmation *confirmation = arg;
     PyEval_RestoreThread(confirmation->thread);
     PyObject *result = PyObject_CallNoArgs(confirmation->check);
-    const int failed = result == NULL;
+    const int failed = result == nullptr;
     Py_XDECREF(result);
     confirmation->thread = PyEval_SaveThread();
     return failed;
@@ -51,14 +51,14 @@ static int run_confirmation(void *arg)
 static PyObject *module_destroy(PyObject *module, PyObject *args)
 {
     const char *path;
-    PyObject *check = NULL;
+    PyObject *check = nullptr;
     if (!PyArg_ParseTuple(args, "y|O:destroy", &path, &check))
-        return NULL;
+        return nullptr;
     char semaphore_name[48] = "";
-    struct mpq_error error = {0};
+    struct mpq_error error = {};
     struct confirmation confirmation = {PyEval_SaveThread(), check};
     const struct mpq_call call = {.check = run_confirmation, .arg = &confirmation};
-    mpq_status status = mpq_destroy(path, NULL, check ? &call : NULL, semaphore_name, &error);
+    mpq_status status = mpq_destroy(path, nullptr, check ? &call : nullptr, semaphore_name, &error);
     PyEval_RestoreThread(confirmation.thread);
     if (status != MPQ_OK)
         return error_raise(PyModule_GetState(module), status, &error);
@@ -70,12 +70,13 @@ static PyObject *module_repair(PyObject *module, PyObject *args)
     const char *path;
     int dry_run = 0;
     if (!PyArg_ParseTuple(args, "y|p:repair", &path, &dry_run))
-        return NULL;
-    struct mpq_repair_report report = {0};
-    struct mpq_error error = {0};
+        return nullptr;
+    struct mpq_repair_report report = {};
+    struct mpq_error error = {};
     struct waiter waiter;
-    waiter_begin(&waiter, NULL, FOREVER);
-    mpq_status status = mpq_repair_queue(path, NULL, dry_run != 0, &waiter.call, &report, &error);
+    waiter_begin(&waiter, nullptr, FOREVER);
+    mpq_status status =
+        mpq_repair_queue(path, nullptr, dry_run != 0, &waiter.call, &report, &error);
     status = waiter_end(&waiter, status);
     if (status != MPQ_OK)
         return error_raise(PyModule_GetState(module), status, &error);
@@ -93,7 +94,7 @@ static PyObject *module_xxh64(PyObject *Py_UNUSED(module), PyObject *args)
     Py_buffer view;
     unsigned long long seed = 0;
     if (!PyArg_ParseTuple(args, "y*|K:xxh64", &view, &seed))
-        return NULL;
+        return nullptr;
     uint64_t hash = mpq_xxh64(view.buf, (size_t)view.len, seed);
     PyBuffer_Release(&view);
     return PyLong_FromUnsignedLongLong(hash);
@@ -113,7 +114,7 @@ static PyObject *module_pidfd_open(PyObject *Py_UNUSED(module), PyObject *args)
 {
     int pid;
     if (!PyArg_ParseTuple(args, "i:pidfd_open", &pid))
-        return NULL;
+        return nullptr;
     const int fd = mpq_pidfd_open(pid);
     return fd >= 0 ? PyLong_FromLong(fd) : PyErr_SetFromErrno(PyExc_OSError);
 }
@@ -122,13 +123,13 @@ static PyObject *module_has_value(PyObject *Py_UNUSED(module), PyObject *args)
 {
     PyObject *dict, *wanted, *value;
     if (!PyArg_ParseTuple(args, "O!O:has_value", &PyDict_Type, &dict, &wanted))
-        return NULL;
+        return nullptr;
     /* Without a GIL, another thread could resize the dict during the search. */
     PyObject *stable = FREE_THREADED ? PyDict_Copy(dict) : Py_NewRef(dict);
     if (!stable)
-        return NULL;
+        return nullptr;
     bool found = false;
-    for (Py_ssize_t position = 0; !found && PyDict_Next(stable, &position, NULL, &value);)
+    for (Py_ssize_t position = 0; !found && PyDict_Next(stable, &position, nullptr, &value);)
         found = value == wanted;
     Py_DECREF(stable);
     return PyBool_FromLong(found);
@@ -138,7 +139,7 @@ static PyObject *module_file_status(PyObject *Py_UNUSED(module), PyObject *file)
 {
     const int fd = PyObject_AsFileDescriptor(file);
     if (fd < 0)
-        return NULL;
+        return nullptr;
     struct stat found;
     PyThreadState *thread = PyEval_SaveThread();
     const int failure = mpq_fstat(fd, &found) == 0 ? 0 : errno;
@@ -205,7 +206,7 @@ static PyMethodDef functions[] = {
      "Unlike os.fstat(), this does not read the timestamps, which would slow the next write."},
     {"xxh64", module_xxh64, METH_VARARGS,
      "Return the XXH64 hash of data, with an optional seed. The file format uses this hash."},
-    {NULL, NULL, 0, NULL},
+    {},
 };
 
 /* ---- module ---------------------------------------------------------------------------------- */
@@ -230,15 +231,15 @@ static int module_exec(PyObject *module)
     Py_DECREF(exceptions);
     if (!state->make_error || arguments_intern(state) < 0)
         return -1;
-    if (type_add(module, &queue_spec, NULL, &state->queue_type) < 0 ||
-        type_add(module, &consumer_spec, NULL, &state->consumer_type) < 0 ||
-        type_add(module, &item_spec, NULL, &state->item_type) < 0 ||
+    if (type_add(module, &queue_spec, nullptr, &state->queue_type) < 0 ||
+        type_add(module, &consumer_spec, nullptr, &state->consumer_type) < 0 ||
+        type_add(module, &item_spec, nullptr, &state->item_type) < 0 ||
         type_add(module, &typed_item_spec, state->item_type, &state->typed_item_type) < 0 ||
-        type_add(module, &view_spec, NULL, &state->view_type) < 0 ||
-        type_add(module, &batch_loop_spec, NULL, &state->batch_loop_type) < 0 ||
-        type_add(module, &tasks_spec, NULL, &state->tasks_type) < 0 ||
-        type_add(module, &fast_method_spec, NULL, &state->fast_method_type) < 0 ||
-        type_add(module, &reserved_spec, NULL, &state->reserved_type) < 0)
+        type_add(module, &view_spec, nullptr, &state->view_type) < 0 ||
+        type_add(module, &batch_loop_spec, nullptr, &state->batch_loop_type) < 0 ||
+        type_add(module, &tasks_spec, nullptr, &state->tasks_type) < 0 ||
+        type_add(module, &fast_method_spec, nullptr, &state->fast_method_type) < 0 ||
+        type_add(module, &reserved_spec, nullptr, &state->reserved_type) < 0)
         return -1;
     if (PyModule_AddIntConstant(module, "EVENT_LOSS", MPQ_EVENT_LOSS) < 0 ||
         PyModule_AddIntConstant(module, "EVENT_TAKEOVER", MPQ_EVENT_TAKEOVER) < 0 ||
@@ -306,7 +307,7 @@ static int module_clear(PyObject *module)
     Py_CLEAR(state->back_name);
     Py_CLEAR(state->gevent_name);
     for (int i = 0; i < FAST_METHODS; i++) {
-        state->fast[i].definition.ml_doc = NULL;
+        state->fast[i].definition.ml_doc = nullptr;
         Py_CLEAR(state->fast[i].doc);
         Py_CLEAR(state->fast[i].general);
         Py_CLEAR(state->fast[i].descriptor);
@@ -331,7 +332,7 @@ static PyModuleDef_Slot slots[] = {
 #if FREE_THREADED
     {Py_mod_gil, Py_MOD_GIL_NOT_USED},
 #endif
-    {0, NULL},
+    {},
 };
 
 static PyModuleDef definition = {
@@ -351,7 +352,7 @@ PyMODINIT_FUNC PyInit__native(void)
 {
 #if FREE_THREADED
     if (methods_add_lock(functions) < 0)
-        return NULL;
+        return nullptr;
 #endif
     state_definition = &definition;
     return PyModuleDef_Init(&definition);

@@ -25,12 +25,12 @@ static int is_at_pop_top(PyObject *frame)
 {
     PyObject *code = (PyObject *)PyFrame_GetCode((PyFrameObject *)frame);
     PyObject *bytecode = PyObject_GetAttrString(code, "co_code");
-    PyObject *offset = bytecode ? PyObject_GetAttrString(frame, "f_lasti") : NULL;
-    PyObject *opcode = offset ? PyObject_GetItem(bytecode, offset) : NULL;
-    PyObject *module = opcode ? PyImport_ImportModule("opcode") : NULL;
-    PyObject *names = module ? PyObject_GetAttrString(module, "opname") : NULL;
-    PyObject *name = names ? PyObject_GetItem(names, opcode) : NULL;
-    const int found = name ? PyUnicode_CompareWithASCIIString(name, "POP_TOP") == 0 : -1;
+    PyObject *offset = bytecode ? PyObject_GetAttrString(frame, "f_lasti") : nullptr;
+    PyObject *opcode = offset ? PyObject_GetItem(bytecode, offset) : nullptr;
+    PyObject *module = opcode ? PyImport_ImportModule("opcode") : nullptr;
+    PyObject *names = module ? PyObject_GetAttrString(module, "opname") : nullptr;
+    PyObject *name = names ? PyObject_GetItem(names, opcode) : nullptr;
+    const int found = name ? PyUnicode_EqualToUTF8(name, "POP_TOP") : -1;
     PyObject *owned[] = {code, bytecode, offset, opcode, module, names, name};
     for (size_t i = 0; i < sizeof owned / sizeof *owned; i++)
         Py_XDECREF(owned[i]);
@@ -66,7 +66,7 @@ static PyObject *loop_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSE
     PyObject *batch, *iterator;
     if (!PyArg_ParseTuple(args, "OO:BatchLoop", &batch, &iterator) ||
         !(iterator = PyObject_GetIter(iterator)))
-        return NULL;
+        return nullptr;
     struct batch_loop *self = (struct batch_loop *)PyType_GenericAlloc(type, 0);
     if (self) {
         self->batch = Py_NewRef(batch);
@@ -87,13 +87,12 @@ static PyObject *loop_next(PyObject *object)
 static void loop_dealloc(PyObject *object)
 {
     struct batch_loop *self = (struct batch_loop *)object;
-    PyObject *kind, *value, *traceback;
-    PyErr_Fetch(&kind, &value, &traceback);
+    PyObject *raised = PyErr_GetRaisedException();
     PyObject *left_at = PyLong_FromSize_t(self->position && is_leaving_loop() ? self->position : 0);
     if (!left_at || PyObject_SetAttrString(self->batch, "_left_at", left_at) < 0)
         error_report(self->batch);
     Py_XDECREF(left_at);
-    PyErr_Restore(kind, value, traceback);
+    PyErr_SetRaisedException(raised);
     Py_DECREF(self->iterator);
     Py_DECREF(self->batch);
     object_free(object);
@@ -105,7 +104,7 @@ static PyType_Slot loop_slots[] = {
     {Py_tp_dealloc, loop_dealloc},
     {Py_tp_iter, PyObject_SelfIter},
     {Py_tp_iternext, loop_next},
-    {0, NULL},
+    {},
 };
 
 PyType_Spec batch_loop_spec = {

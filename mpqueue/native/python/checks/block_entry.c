@@ -26,7 +26,7 @@ int block_entry_check(struct state *state)
         return 0;
     }
     PyObject *result =
-        block_entry_load(state) == 0 ? PyObject_CallNoArgs(state->check_block) : NULL;
+        block_entry_load(state) == 0 ? PyObject_CallNoArgs(state->check_block) : nullptr;
     if (result == Py_False)
         field_replace(&state->plain_code, Py_NewRef(code));
     Py_DECREF(code);

@@ -22,8 +22,8 @@ bool may_run_loop(struct state *state)
         PyObject *modules = PyImport_GetModuleDict();
         if (PyDict_Contains(modules, state->asyncio_name) == 0)
             return false;
-        PyObject *asyncio = PyErr_Occurred() ? NULL : PyImport_GetModule(state->asyncio_name);
-        PyObject *found = asyncio ? PyObject_GetAttrString(asyncio, "_get_running_loop") : NULL;
+        PyObject *asyncio = PyErr_Occurred() ? nullptr : PyImport_GetModule(state->asyncio_name);
+        PyObject *found = asyncio ? PyObject_GetAttrString(asyncio, "_get_running_loop") : nullptr;
         Py_XDECREF(asyncio);
         if (!found) {
             error_ignore();
@@ -44,8 +44,8 @@ static int task_cancellations(struct state *state)
     if (!may_run_loop(state))
         return 0;
     PyObject *asyncio = PyImport_GetModule(state->asyncio_name);
-    PyObject *task = asyncio ? PyObject_CallMethod(asyncio, "current_task", NULL) : NULL;
-    PyObject *count = task ? PyObject_CallMethod(task, "cancelling", NULL) : NULL;
+    PyObject *task = asyncio ? PyObject_CallMethod(asyncio, "current_task", nullptr) : nullptr;
+    PyObject *count = task ? PyObject_CallMethod(task, "cancelling", nullptr) : nullptr;
     const long result = count ? PyLong_AsLong(count) : 0;
     error_ignore(); /* An error occurs if the caller is not in an asyncio task. */
     Py_XDECREF(count);
@@ -70,9 +70,9 @@ PyObject *block_exit(PyObject *object, PyObject *args, size_t on_entry, PyCFunct
     PyObject *error = function_call("mpqueue._checks.unwinding", "hidden_by_close", "(K)",
                                     (unsigned long long)on_entry);
     if (!error)
-        return NULL;
+        return nullptr;
     args = error == Py_None ? Py_NewRef(args) : PyTuple_Pack(2, Py_TYPE(error), error);
-    PyObject *result = args ? settle(object, args) : NULL;
+    PyObject *result = args ? settle(object, args) : nullptr;
     Py_XDECREF(args);
     Py_DECREF(error);
     return result;
@@ -80,15 +80,13 @@ PyObject *block_exit(PyObject *object, PyObject *args, size_t on_entry, PyCFunct
 
 PyObject *block_fail(PyObject *object, PyCFunction settle)
 {
-    PyObject *kind, *value, *traceback;
-    PyErr_Fetch(&kind, &value, &traceback);
-    PyErr_NormalizeException(&kind, &value, &traceback);
-    PyObject *args = PyTuple_Pack(2, kind, value);
-    Py_XDECREF(args ? settle(object, args) : NULL);
+    PyObject *raised = PyErr_GetRaisedException();
+    PyObject *args = PyTuple_Pack(2, Py_TYPE(raised), raised);
+    Py_XDECREF(args ? settle(object, args) : nullptr);
     Py_XDECREF(args);
     error_ignore();
-    PyErr_Restore(kind, value, traceback);
-    return NULL;
+    PyErr_SetRaisedException(raised);
+    return nullptr;
 }
 
 struct block_events block_events(struct state *state)
@@ -101,7 +99,7 @@ struct block_events block_events(struct state *state)
         block = ++blocks_begun;
         PyObject *begin =
             function_import(&state->begin_block, "mpqueue._checks.uncommitted", "begin_block");
-        Py_XDECREF(begin ? PyObject_CallFunction(begin, "K", block) : NULL);
+        Py_XDECREF(begin ? PyObject_CallFunction(begin, "K", block) : nullptr);
         error_ignore();
         cancellations = task_cancellations(state);
     }
@@ -112,7 +110,7 @@ struct block_events block_events(struct state *state)
 int block_is_unfinished(struct state *state, struct block_events before, unsigned signals)
 {
     const bool canceled = task_cancellations(state) > before.cancellations;
-    if (interrupts_count() > before.interrupts || (canceled && is_shutdown_since(NULL, signals)))
+    if (interrupts_count() > before.interrupts || (canceled && is_shutdown_since(nullptr, signals)))
         return BLOCK_INTERRUPTED;
     if (canceled)
         return BLOCK_CANCELED;
@@ -131,10 +129,10 @@ PyObject *module_call_observed(PyObject *Py_UNUSED(module), PyObject *args)
 {
     PyObject *function, *observer, *argument;
     if (!PyArg_ParseTuple(args, "OOO:call_observed", &function, &observer, &argument))
-        return NULL;
-    Py_XDECREF(UNLOCKED(PyObject_CallFunctionObjArgs(observer, argument, NULL)));
+        return nullptr;
+    Py_XDECREF(UNLOCKED(PyObject_CallFunctionObjArgs(observer, argument, nullptr)));
     error_ignore();
-    return UNLOCKED(PyObject_CallFunctionObjArgs(function, argument, NULL));
+    return UNLOCKED(PyObject_CallFunctionObjArgs(function, argument, nullptr));
 }
 
 PyObject *module_count_put(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))

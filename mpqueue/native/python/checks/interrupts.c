@@ -22,7 +22,7 @@ atomic_uint signals_handled;
 static atomic_bool watching; /* whether the main thread has wrapped Python's signal handlers */
 /* Set to process_key() if this thread has failed to wrap the signal handlers, so that it does not
  * try again. A forked child has another key, and therefore does try again. */
-static _Thread_local uint64_t tried_in;
+static thread_local uint64_t tried_in;
 static void (*_Atomic next_handler[2])(int); /* the previous C handlers of SIGINT and SIGTERM */
 
 static void note_signal(int number)
@@ -38,22 +38,22 @@ static bool watch(PyObject *module, int number)
 {
     struct sigaction action;
     const bool counted = number == SIGINT || number == SIGTERM;
-    if (sigaction(number, NULL, &action) < 0 || (!counted && action.sa_handler == SIG_DFL))
+    if (sigaction(number, nullptr, &action) < 0 || (!counted && action.sa_handler == SIG_DFL))
         return true;
     PyObject *result = PyObject_CallMethod(module, "watch", "i", number);
-    const bool wrapped = result != NULL, replaced = result == Py_True;
+    const bool wrapped = result != nullptr, replaced = result == Py_True;
     Py_XDECREF(result);
     error_ignore();
     if (replaced) {
         /* Replacing the Python handler also reset the C-level handler and flags. Restore them,
          * because another library may have set them. */
-        (void)sigaction(number, &action, NULL);
+        (void)sigaction(number, &action, nullptr);
     } else if (!wrapped && counted && !next_handler[number == SIGTERM] &&
-               sigaction(number, NULL, &action) == 0 && (action.sa_flags & SA_SIGINFO) == 0 &&
+               sigaction(number, nullptr, &action) == 0 && (action.sa_flags & SA_SIGINFO) == 0 &&
                action.sa_handler != SIG_DFL && action.sa_handler != SIG_IGN) {
         next_handler[number == SIGTERM] = action.sa_handler;
         action.sa_handler = note_signal;
-        (void)sigaction(number, &action, NULL);
+        (void)sigaction(number, &action, nullptr);
     }
     return wrapped;
 }

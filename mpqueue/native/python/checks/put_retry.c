@@ -57,7 +57,7 @@ static int warn(PyObject *retries, const char *path)
 static PyObject *last_read(struct state *state)
 {
     PyObject *thread = PyThreadState_GetDict();
-    return thread ? PyDict_GetItem(thread, (PyObject *)state->item_type) : NULL;
+    return thread ? PyDict_GetItem(thread, (PyObject *)state->item_type) : nullptr;
 }
 
 static bool is_from(PyObject *last, const char *path)
@@ -67,7 +67,7 @@ static bool is_from(PyObject *last, const char *path)
 
 static PyObject *key_object(PyObject *last, PyObject *key, const char *path)
 {
-    PyObject *previous = last && is_from(last, path) ? PyTuple_GetItem(last, 0) : NULL;
+    PyObject *previous = last && is_from(last, path) ? PyTuple_GetItem(last, 0) : nullptr;
     if (previous && PyObject_RichCompareBool(previous, key, Py_EQ) == 1)
         return Py_NewRef(previous);
     /* Create a unique bytes object, because retry_key_refuse() recognizes Item.key by its identity.
@@ -75,7 +75,7 @@ static PyObject *key_object(PyObject *last, PyObject *key, const char *path)
      * key=b"a" would be mistaken for a put with Item.key. Allocating the object first and filling
      * it afterward prevents that sharing. */
     const Py_ssize_t size = PyBytes_Size(key);
-    PyObject *copy = size < 0 ? NULL : PyBytes_FromStringAndSize(NULL, size);
+    PyObject *copy = size < 0 ? nullptr : PyBytes_FromStringAndSize(nullptr, size);
     if (copy)
         memcpy(PyBytes_AsString(copy), PyBytes_AsString(key), (size_t)size);
     return copy;
@@ -86,7 +86,7 @@ PyObject *retry_key_remember(const struct item_object *item, PyObject *key)
     struct state *state = item->role->state;
     const char *path = mpq_path(item->role->handle->queue);
     PyObject *copy = key_object(last_read(state), key, path), *thread = PyThreadState_GetDict();
-    PyObject *last = copy ? Py_BuildValue("(OyI)", copy, path, (unsigned)item->attempts) : NULL;
+    PyObject *last = copy ? Py_BuildValue("(OyI)", copy, path, (unsigned)item->attempts) : nullptr;
     if (!last || (thread && PyDict_SetItem(thread, (PyObject *)state->item_type, last) < 0))
         Py_CLEAR(copy);
     Py_XDECREF(last);
@@ -147,7 +147,7 @@ static bool index_read(struct item_object *item)
     struct handle *handle = item->role->handle;
     if (!handle->reads)
         handle->reads = PyMem_Calloc(READ_BUCKETS, sizeof(struct read_link *));
-    item->read_links = handle->reads ? PyMem_Calloc(READ_LINKS, sizeof(struct read_link)) : NULL;
+    item->read_links = handle->reads ? PyMem_Calloc(READ_LINKS, sizeof(struct read_link)) : nullptr;
     const uint64_t seqs[READ_LINKS] = {item->seq, item->origin_seq, first_seq(item)};
     for (int i = 0; item->read_links && i < READ_LINKS; i++) {
         if (i > 0 && (seqs[i] == 0 || seqs[i] == item->seq))
@@ -159,7 +159,7 @@ static bool index_read(struct item_object *item)
             at->next->link = &at->next;
         *bucket = at;
     }
-    return item->read_links != NULL;
+    return item->read_links != nullptr;
 }
 
 void retry_read_forget(struct item_object *item)
@@ -180,7 +180,7 @@ void retry_read_record(struct item_object *item, bool entering)
     const char *uuid = (const char *)mpq_uuid(item->role->handle->queue);
     const unsigned long long seq = item->seq;
     PyObject *read_id =
-        record ? PyObject_CallFunction(record, "y#K", uuid, (Py_ssize_t)16, seq) : NULL;
+        record ? PyObject_CallFunction(record, "y#K", uuid, (Py_ssize_t)16, seq) : nullptr;
     if (!read_id)
         error_ignore();
     else if (item->read_id || index_read(item))
@@ -193,7 +193,7 @@ void retry_read_record(struct item_object *item, bool entering)
  * `seq`, or None if there is no such Item. The reference is borrowed. */
 static PyObject *find_read(const struct handle *handle, uint64_t seq)
 {
-    const struct read_link *at = handle->reads ? handle->reads[seq % READ_BUCKETS] : NULL;
+    const struct read_link *at = handle->reads ? handle->reads[seq % READ_BUCKETS] : nullptr;
     while (at && (at->seq != seq || at->item->settled))
         at = at->next;
     return at ? at->item->read_id : Py_None;
@@ -207,7 +207,7 @@ int retry_duplicate_check(const struct handle *handle, uint64_t seq, bool delaye
      * - The environment variable MPQUEUE_EXEC_ITEMS is set, which means that the process is
      *   running the job of such an item. */
     PyObject *name = PyUnicode_FromString("mpqueue._core.retries");
-    PyObject *module = name ? PyImport_GetModule(name) : NULL;
+    PyObject *module = name ? PyImport_GetModule(name) : nullptr;
     if (!module && !PyErr_Occurred() && getenv("MPQUEUE_EXEC_ITEMS"))
         module = PyImport_Import(name);
     Py_XDECREF(name);

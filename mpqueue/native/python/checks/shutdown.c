@@ -39,7 +39,7 @@ static bool is_orderly_exit(PyObject *error)
  * is NULL, so calls can be nested. */
 static PyObject *take_attribute(PyObject *object, const char *name)
 {
-    PyObject *value = object ? PyObject_GetAttrString(object, name) : NULL;
+    PyObject *value = object ? PyObject_GetAttrString(object, name) : nullptr;
     Py_XDECREF(object);
     return value;
 }
@@ -47,7 +47,7 @@ static PyObject *take_attribute(PyObject *object, const char *name)
 static bool frame_runs(PyObject *frame, const char *function)
 {
     PyObject *name = take_attribute(PyObject_GetAttrString(frame, "f_code"), "co_qualname");
-    const bool result = name && PyUnicode_CompareWithASCIIString(name, function) == 0;
+    const bool result = name && PyUnicode_EqualToUTF8(name, function);
     Py_XDECREF(name);
     error_ignore();
     return result;
@@ -56,7 +56,7 @@ static bool frame_runs(PyObject *frame, const char *function)
 static PyObject *frame_local(PyObject *frame, const char *name)
 {
     PyObject *locals = PyObject_GetAttrString(frame, "f_locals");
-    PyObject *value = locals ? PyMapping_GetItemString(locals, name) : NULL;
+    PyObject *value = locals ? PyMapping_GetItemString(locals, name) : nullptr;
     Py_XDECREF(locals);
     return value;
 }
@@ -70,7 +70,7 @@ static bool asyncio_is_stopping(void)
     bool stopping = false;
     PyObject *frame = Py_XNewRef((PyObject *)PyEval_GetFrame());
     for (; frame && frame != Py_None && !stopping; frame = take_attribute(frame, "f_back")) {
-        PyObject *found = NULL;
+        PyObject *found = nullptr;
         /* Inside Runner.run(), Ctrl-C cancels the main task. */
         if (frame_runs(frame, "Runner.run")) {
             found = take_attribute(frame_local(frame, "self"), "_interrupt_count");
@@ -111,7 +111,8 @@ bool is_shared_failure(PyObject *error)
 
 bool is_repeated_exit(struct role *role, uint64_t seq, PyObject *error)
 {
-    if (!PyErr_GivenExceptionMatches(error, PyExc_SystemExit) || role_check(role, NULL) != MPQ_OK)
+    if (!PyErr_GivenExceptionMatches(error, PyExc_SystemExit) ||
+        role_check(role, nullptr) != MPQ_OK)
         return false;
     PyObject *result = function_call("mpqueue._checks.blame", "is_repeated_exit", "(y#KO)",
                                      (const char *)mpq_uuid(role->handle->queue), (Py_ssize_t)16,
@@ -124,11 +125,11 @@ bool is_repeated_exit(struct role *role, uint64_t seq, PyObject *error)
 
 void exit_report(struct role *role, PyObject *error)
 {
-    if (!PyErr_GivenExceptionMatches(error, PyExc_SystemExit) || role_check(role, NULL) != MPQ_OK ||
-        !mpq_consumer_is_local(role->consumer))
+    if (!PyErr_GivenExceptionMatches(error, PyExc_SystemExit) ||
+        role_check(role, nullptr) != MPQ_OK || !mpq_consumer_is_local(role->consumer))
         return;
     PyObject *path = PyUnicode_DecodeFSDefault(mpq_path(role->handle->queue));
-    PyObject *module = path ? PyImport_ImportModule("mpqueue._checks.blame") : NULL;
+    PyObject *module = path ? PyImport_ImportModule("mpqueue._checks.blame") : nullptr;
     if (module)
         Py_XDECREF(UNLOCKED(PyObject_CallMethod(module, "report_exit", "OO", path, error)));
     error_ignore();

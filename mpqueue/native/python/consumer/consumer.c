@@ -33,7 +33,7 @@ static PyObject *consumer_end_seq(PyObject *object, PyObject *Py_UNUSED(ignored)
 {
     struct role *role = role_of((struct consumer_object *)object);
     if (!role)
-        return NULL;
+        return nullptr;
     uint64_t seq = 0;
     struct mpq_error error;
     const mpq_status status = mpq_end_seq(role->consumer, &seq, &error);
@@ -44,9 +44,9 @@ static PyObject *consumer_end_seq(PyObject *object, PyObject *Py_UNUSED(ignored)
 static PyObject *consumer_set_unfinished(PyObject *object, PyObject *argument)
 {
     const uint64_t count = PyLong_AsUnsignedLongLong(argument);
-    struct role *role = PyErr_Occurred() ? NULL : role_of((struct consumer_object *)object);
+    struct role *role = PyErr_Occurred() ? nullptr : role_of((struct consumer_object *)object);
     if (!role)
-        return NULL;
+        return nullptr;
     struct mpq_error error;
     const mpq_status status = mpq_set_unfinished(role->consumer, count, &error);
     return status == MPQ_OK ? Py_NewRef(Py_None) : error_raise(role->state, status, &error);
@@ -55,7 +55,7 @@ static PyObject *consumer_set_unfinished(PyObject *object, PyObject *argument)
 static PyObject *consumer_acks_wait(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     const struct role *role = ((struct consumer_object *)object)->role;
-    return PyBool_FromLong(role && role_check(role, NULL) == MPQ_OK &&
+    return PyBool_FromLong(role && role_check(role, nullptr) == MPQ_OK &&
                            mpq_ack_needs_sync(role->consumer));
 }
 
@@ -63,7 +63,7 @@ static PyObject *consumer_at_end(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct role *role = role_of((struct consumer_object *)object);
     if (!role)
-        return NULL;
+        return nullptr;
     bool at_end;
     struct mpq_error error;
     const mpq_status status = mpq_consumer_at_end(role->consumer, &at_end, &error);
@@ -75,7 +75,7 @@ static PyObject *consumer_next_delay(PyObject *object, PyObject *Py_UNUSED(ignor
     struct consumer_object *self = (struct consumer_object *)object;
     struct role *role = role_of(self);
     if (!role)
-        return NULL;
+        return nullptr;
     if (self->pending) /* The next reserve raises a saved Corrupt error without waiting. */
         return PyFloat_FromDouble(0.0);
     uint64_t ns;
@@ -92,9 +92,9 @@ static PyObject *consumer_peek_many(PyObject *object, PyObject *number)
 {
     struct consumer_object *self = (struct consumer_object *)object;
     uint64_t wanted;
-    struct role *role = number_parse(number, "n", &wanted) < 0 ? NULL : role_of(self);
+    struct role *role = number_parse(number, "n", &wanted) < 0 ? nullptr : role_of(self);
     if (!role)
-        return NULL;
+        return nullptr;
     const uint32_t count = wanted < PEEK_MAX ? (uint32_t)wanted : PEEK_MAX;
     struct mpq_item *items = PyMem_Malloc((count + 1) * sizeof *items);
     if (!items)
@@ -110,7 +110,7 @@ static PyObject *consumer_peek_many(PyObject *object, PyObject *number)
             mpq_segment_release(items[i].segment);
             continue;
         }
-        PyObject *item = item_wrap(self, &items[i], NULL, true);
+        PyObject *item = item_wrap(self, &items[i], nullptr, true);
         if ((!item && PyErr_Occurred()) || (item && PyList_Append(list, item) < 0))
             Py_CLEAR(list);
         Py_XDECREF(item);
@@ -123,9 +123,9 @@ static PyObject *consumer_discard_until(PyObject *object, PyObject *number)
 {
     struct consumer_object *self = (struct consumer_object *)object;
     uint64_t seq, dropped = 0;
-    struct role *role = number_parse(number, "seq", &seq) < 0 ? NULL : role_of(self);
+    struct role *role = number_parse(number, "seq", &seq) < 0 ? nullptr : role_of(self);
     if (!role)
-        return NULL;
+        return nullptr;
     struct mpq_error error;
     PyThreadState *thread = PyEval_SaveThread();
     const mpq_status status = mpq_discard_until(role->consumer, seq, &dropped, &error);
@@ -140,7 +140,7 @@ static PyObject *consumer_fileno(PyObject *object, PyObject *Py_UNUSED(ignored))
     struct consumer_object *self = (struct consumer_object *)object;
     struct role *role = role_of(self);
     if (!role)
-        return NULL;
+        return nullptr;
     struct mpq_error error;
     int fd;
     mpq_status status = mpq_consumer_fd(role->consumer, &fd, &error);
@@ -152,9 +152,9 @@ static PyObject *consumer_fileno(PyObject *object, PyObject *Py_UNUSED(ignored))
 static PyObject *consumer_supervise(PyObject *object, PyObject *max_attempts)
 {
     const unsigned long limit = PyLong_AsUnsignedLong(max_attempts);
-    struct role *role = PyErr_Occurred() ? NULL : role_of((struct consumer_object *)object);
+    struct role *role = PyErr_Occurred() ? nullptr : role_of((struct consumer_object *)object);
     if (!role)
-        return NULL;
+        return nullptr;
     mpq_supervise(role->consumer, limit > UINT32_MAX ? UINT32_MAX : (uint32_t)limit);
     Py_RETURN_NONE;
 }
@@ -163,7 +163,7 @@ static PyObject *consumer_keep_order(PyObject *object, PyObject *Py_UNUSED(ignor
 {
     struct role *role = role_of((struct consumer_object *)object);
     if (!role)
-        return NULL;
+        return nullptr;
     struct mpq_error error;
     const mpq_status status = mpq_keep_order(role->consumer, &error);
     return status == MPQ_OK ? Py_NewRef(Py_None) : error_raise(role->state, status, &error);
@@ -200,17 +200,12 @@ static PyObject *consumer_close(PyObject *object, PyObject *ignored)
      * when this close() returns. */
     PyObject *reported =
         self->role->closing ? Py_NewRef(Py_None) : consumer_report_losses(object, ignored);
-    PyObject *type = NULL, *value = NULL, *traceback = NULL;
-    if (!reported) /* close even if on_loss raised */
-        PyErr_Fetch(&type, &value, &traceback);
+    PyObject *raised = PyErr_GetRaisedException(); /* Close even if on_loss raised. */
     const int failed = role_close(self);
-    if (reported || failed < 0) {
-        Py_XDECREF(type);
-        Py_XDECREF(value);
-        Py_XDECREF(traceback);
-    } else {
-        PyErr_Restore(type, value, traceback);
-    }
+    if (failed < 0)
+        Py_XDECREF(raised);
+    else
+        PyErr_SetRaisedException(raised);
     if (failed < 0)
         Py_CLEAR(reported);
     return reported;
@@ -221,7 +216,7 @@ static PyObject *consumer_close(PyObject *object, PyObject *ignored)
 static PyObject *consumer_get_closed(PyObject *object, void *Py_UNUSED(closure))
 {
     struct role *role = ((struct consumer_object *)object)->role;
-    return PyBool_FromLong(!role || role_check(role, NULL) != MPQ_OK ||
+    return PyBool_FromLong(!role || role_check(role, nullptr) != MPQ_OK ||
                            mpq_consumer_is_closed(role->consumer));
 }
 
@@ -254,7 +249,7 @@ static int consumer_set_on_loss(PyObject *object, PyObject *value, void *Py_UNUS
     if (value && value != Py_None && check_on_loss(value) < 0)
         return -1;
     PyObject *old = self->on_loss;
-    self->on_loss = value && value != Py_None ? Py_NewRef(value) : NULL;
+    self->on_loss = value && value != Py_None ? Py_NewRef(value) : nullptr;
     Py_XDECREF(old);
     return 0;
 }
@@ -266,7 +261,7 @@ static PyObject *consumer_new(PyTypeObject *type, PyObject *Py_UNUSED(args),
 {
     struct state *state = state_of(type);
     allocfunc allocate = (allocfunc)PyType_GetSlot(type, Py_tp_alloc);
-    struct consumer_object *self = state ? (struct consumer_object *)allocate(type, 0) : NULL;
+    struct consumer_object *self = state ? (struct consumer_object *)allocate(type, 0) : nullptr;
     if (self)
         self->state = state;
     return (PyObject *)self;
@@ -277,7 +272,7 @@ static int consumer_adopt(struct consumer_object *self, struct queue_object *que
                           uint64_t timeout)
 {
     struct handle *handle = handle_if_open(queue);
-    struct role *role = handle ? PyMem_Calloc(1, sizeof *role) : NULL;
+    struct role *role = handle ? PyMem_Calloc(1, sizeof *role) : nullptr;
     if (!role) {
         if (handle)
             PyErr_NoMemory();
@@ -302,9 +297,9 @@ static int consumer_adopt(struct consumer_object *self, struct queue_object *que
 
 static int consumer_init(PyObject *object, PyObject *args, PyObject *kwargs)
 {
-    static char *names[] = {"queue", "wait", "views", "on_loss", "item_type", NULL};
+    static char *names[] = {"queue", "wait", "views", "on_loss", "item_type", nullptr};
     struct consumer_object *self = (struct consumer_object *)object;
-    PyObject *queue, *wait = NULL, *on_loss = NULL, *items = NULL;
+    PyObject *queue, *wait = nullptr, *on_loss = nullptr, *items = nullptr;
     int views = 0;
     uint64_t timeout = 0;
     if (!PyArg_ParseTupleAndKeywords(args, kwargs, "O!|OpOO!:Consumer", names,
@@ -320,7 +315,7 @@ static int consumer_init(PyObject *object, PyObject *args, PyObject *kwargs)
      * that calls __init__() again. */
     if (self->role || self->opening)
         return FAIL(PyExc_TypeError, "this consumer is already open");
-    self->typed = ((struct queue_object *)queue)->decode != NULL;
+    self->typed = ((struct queue_object *)queue)->decode != nullptr;
     PyTypeObject *base = self->typed ? self->state->typed_item_type : self->state->item_type;
     PyTypeObject *type = items ? (PyTypeObject *)items : base;
     if (!PyType_IsSubtype(type, base))
@@ -331,7 +326,7 @@ static int consumer_init(PyObject *object, PyObject *args, PyObject *kwargs)
     self->items = (PyTypeObject *)Py_NewRef((PyObject *)type);
     Py_CLEAR(self->queue);
     self->queue = Py_NewRef(queue);
-    if (consumer_set_on_loss(object, on_loss, NULL) < 0)
+    if (consumer_set_on_loss(object, on_loss, nullptr) < 0)
         return -1;
     self->opening = 1;
     const int failed = consumer_adopt(self, (struct queue_object *)queue, timeout);
@@ -366,7 +361,7 @@ static void consumer_dealloc(PyObject *object)
     struct consumer_object *self = (struct consumer_object *)object;
     PyObject_GC_UnTrack(object);
     (void)consumer_clear(object);
-    if (self->role && self->role->references > 1 && role_check(self->role, NULL) == MPQ_OK) {
+    if (self->role && self->role->references > 1 && role_check(self->role, nullptr) == MPQ_OK) {
         items_inherit_role(self->role);
         reserved_inherit_role(self->role);
         role_leave(self->role);
@@ -635,23 +630,23 @@ static PyMethodDef consumer_methods[] = {
      "    FlushFailed: The acks could not be written to disk. The consumer is still closed.\n"
      "    Poisoned: A background flush of the acks failed. The consumer is still closed."},
     {"__class_getitem__", Py_GenericAlias, METH_O | METH_CLASS, "Consumer[T], for type checkers."},
-    {NULL, NULL, 0, NULL},
+    {},
 };
 
 static PyMemberDef consumer_members[] = {
-    {"queue", T_OBJECT_EX, offsetof(struct consumer_object, queue), READONLY,
+    {"queue", Py_T_OBJECT_EX, offsetof(struct consumer_object, queue), Py_READONLY,
      "The queue that this consumer reads from."},
-    {"views", T_BOOL, offsetof(struct consumer_object, views), READONLY,
+    {"views", Py_T_BOOL, offsetof(struct consumer_object, views), Py_READONLY,
      "Whether `item.body` is a read-only memoryview of the segment file instead of a copy."},
-    {NULL, 0, 0, 0, NULL},
+    {},
 };
 
 static PyGetSetDef consumer_attributes[] = {
-    {"closed", consumer_get_closed, NULL, "Whether this consumer or its queue has been closed.",
-     NULL},
+    {"closed", consumer_get_closed, nullptr, "Whether this consumer or its queue has been closed.",
+     nullptr},
     {"on_loss", consumer_get_on_loss, consumer_set_on_loss,
-     "A function to call with each `Corrupt` error, or None to raise these errors.", NULL},
-    {NULL, NULL, NULL, NULL, NULL},
+     "A function to call with each `Corrupt` error, or None to raise these errors.", nullptr},
+    {},
 };
 
 static PyType_Slot consumer_slots[] = {
@@ -664,7 +659,7 @@ static PyType_Slot consumer_slots[] = {
     {Py_tp_methods, consumer_methods},
     {Py_tp_members, consumer_members},
     {Py_tp_getset, consumer_attributes},
-    {0, NULL},
+    {},
 };
 
 PyType_Spec consumer_spec = {

@@ -69,7 +69,7 @@ static bool is_known_caller(const struct state *state, const struct tasks_object
 {
     PyFrameObject *frame = PyEval_GetFrame();
     if (!frame || frame_has_code(frame, tasks->caller))
-        return frame != NULL;
+        return frame != nullptr;
     if (!frame_has_code(frame, tasks->nowait))
         return false;
     PyObject *back = PyObject_GetAttr((PyObject *)frame, state->back_name);
@@ -106,14 +106,14 @@ static bool are_plain_arguments(struct state *state, PyObject *const *args, Py_s
 static PyObject *general_call(PyObject *queue, enum fast_method method, PyObject *const *args,
                               Py_ssize_t nargs, PyObject *kwnames)
 {
-    PyObject *positional = PyTuple_New(nargs + 1), *keywords = kwnames ? PyDict_New() : NULL;
+    PyObject *positional = PyTuple_New(nargs + 1), *keywords = kwnames ? PyDict_New() : nullptr;
     bool valid = positional && (keywords || !kwnames);
     for (Py_ssize_t i = 0; valid && i <= nargs; i++)
         valid = PyTuple_SetItem(positional, i, Py_NewRef(i ? args[i - 1] : queue)) == 0;
     for (Py_ssize_t i = 0; valid && kwnames && i < PyTuple_Size(kwnames); i++)
         valid = PyDict_SetItem(keywords, PyTuple_GetItem(kwnames, i), args[nargs + i]) == 0;
     PyObject *general = Py_NewRef(((struct queue_object *)queue)->state->fast[method].general);
-    PyObject *result = valid ? UNLOCKED(PyObject_Call(general, positional, keywords)) : NULL;
+    PyObject *result = valid ? UNLOCKED(PyObject_Call(general, positional, keywords)) : nullptr;
     Py_DECREF(general);
     Py_XDECREF(positional);
     Py_XDECREF(keywords);
@@ -124,17 +124,13 @@ static PyObject *general_call(PyObject *queue, enum fast_method method, PyObject
  * the current exception. `item` is the item that was reserved, or NULL. */
 static void report_failure(struct tasks_object *tasks, PyObject *item)
 {
-    PyObject *type, *value, *traceback;
-    PyErr_Fetch(&type, &value, &traceback);
-    PyObject *result =
-        PyObject_CallMethod((PyObject *)tasks, "_get_failed", "OO", item ? item : Py_None, type);
-    if (result) {
-        PyErr_Restore(type, value, traceback);
-    } else { /* _get_failed() raised. Keep its exception, which may be a KeyboardInterrupt. */
-        Py_XDECREF(type);
-        Py_XDECREF(value);
-        Py_XDECREF(traceback);
-    }
+    PyObject *raised = PyErr_GetRaisedException();
+    PyObject *result = PyObject_CallMethod((PyObject *)tasks, "_get_failed", "OO",
+                                           item ? item : Py_None, Py_TYPE(raised));
+    if (result)
+        PyErr_SetRaisedException(raised);
+    else /* _get_failed() raised. Keep its exception, which may be a KeyboardInterrupt. */
+        Py_DECREF(raised);
     Py_XDECREF(result);
 }
 
@@ -142,10 +138,10 @@ static void report_failure(struct tasks_object *tasks, PyObject *item)
  * with an exception set on failure, or without one if no item is ready. */
 static PyObject *value_next(struct tasks_object *tasks, struct consumer_object *consumer)
 {
-    PyObject *item = item_next(consumer, 0, NULL), *value = NULL;
+    PyObject *item = item_next(consumer, 0, nullptr), *value = nullptr;
     if (item == Py_None) {
         Py_DECREF(item);
-        return NULL;
+        return nullptr;
     }
     if (item && !consumer->typed) {
         item_start((struct item_object *)item, false);
@@ -179,7 +175,7 @@ static PyObject *fast_get(PyObject *object, PyObject *const *args, Py_ssize_t na
     struct queue_object *queue = (struct queue_object *)object;
     interrupts_watch();
     struct tasks_object *tasks = (struct tasks_object *)Py_XNewRef(queue->tasks);
-    PyObject *value = NULL;
+    PyObject *value = nullptr;
     if (tasks && tasks->consumer && !is_handling_exception() &&
         (!(nargs || kwnames) || are_plain_arguments(queue->state, args, nargs, kwnames)) &&
         is_known_caller(queue->state, tasks) && is_open_here(tasks) && !tasks->item) {
@@ -206,7 +202,7 @@ static PyObject *fast_task_done(PyObject *object, PyObject *const *args, Py_ssiz
     struct tasks_object *tasks = (struct tasks_object *)queue->tasks;
     if (UNLIKELY(tasks && tasks->puts != puts_started) && is_open_here(tasks) && tasks->item) {
         if (refuse_uncommitted(tasks->puts) < 0)
-            return NULL;
+            return nullptr;
         /* Read queue->tasks again, because another thread may have changed it during
          * refuse_uncommitted(). */
         tasks = (struct tasks_object *)queue->tasks;
@@ -215,14 +211,14 @@ static PyObject *fast_task_done(PyObject *object, PyObject *const *args, Py_ssiz
         !frame_has_code(frame, tasks->finisher))
         return general_call(object, FAST_TASK_DONE, args, nargs, kwnames);
     PyObject *item = tasks->item, *value = tasks->value;
-    tasks->item = tasks->value = NULL;
+    tasks->item = tasks->value = nullptr;
     Py_INCREF((PyObject *)tasks);
     const int failed = item_ack((struct item_object *)item, false);
     tasks->finished++; /* Count the task after the ack, so that join() cannot return early. */
     Py_DECREF(value);
     Py_DECREF(item);
     Py_DECREF((PyObject *)tasks);
-    return failed ? NULL : Py_NewRef(Py_None);
+    return failed ? nullptr : Py_NewRef(Py_None);
 }
 
 /* ---- FastTasks, the base class of Tasks ------------------------------------------------------ */
@@ -236,7 +232,7 @@ static PyObject *tasks_open(PyObject *object, PyObject *args)
     unsigned interrupts;
     if (!state || !PyArg_ParseTuple(args, "O!kIOOO:_open_fast_path", state->consumer_type,
                                     &consumer, &thread, &interrupts, &caller, &finisher, &nowait))
-        return NULL;
+        return nullptr;
     /* The fast path stays disabled if `thread` is not the real thread ID. That happens under
      * gevent, which replaces threading.get_ident() with a function that identifies greenlets. */
     if (thread == PyThread_get_thread_ident() && !self->consumer) {
@@ -262,7 +258,7 @@ static PyObject *tasks_close(PyObject *object, PyObject *Py_UNUSED(ignored))
     const unsigned long long delivered = self->delivered, finished = self->finished;
     PyObject *item = self->item ? self->item : Py_NewRef(Py_None), *value = self->value;
     self->delivered = self->finished = 0;
-    self->item = self->value = NULL;
+    self->item = self->value = nullptr;
     PyObject *result = Py_BuildValue("(KKNK)", delivered, finished, item, self->puts);
     Py_XDECREF(value);
     return result;
@@ -308,7 +304,7 @@ static PyMethodDef tasks_methods[] = {
      "Close the fast path. Return None if it served no call since it was last closed. Otherwise\n"
      "return (get() calls, task_done() calls, the unfinished item or None,\n"
      "the value of puts_started() at the last get())."},
-    {NULL, NULL, 0, NULL},
+    {},
 };
 
 static PyType_Slot tasks_slots[] = {
@@ -317,7 +313,7 @@ static PyType_Slot tasks_slots[] = {
     {Py_tp_traverse, tasks_traverse},
     {Py_tp_clear, tasks_clear},
     {Py_tp_methods, tasks_methods},
-    {0, NULL},
+    {},
 };
 
 PyType_Spec tasks_spec = {
@@ -332,7 +328,7 @@ PyObject *queue_set_tasks(PyObject *object, PyObject *tasks)
     struct queue_object *queue = (struct queue_object *)object;
     if (tasks != Py_None && !PyObject_TypeCheck(tasks, queue->state->tasks_type))
         return PyErr_Format(PyExc_TypeError, "expected FastTasks or None, not %R", tasks);
-    field_replace(&queue->tasks, tasks == Py_None ? NULL : Py_NewRef(tasks));
+    field_replace(&queue->tasks, tasks == Py_None ? nullptr : Py_NewRef(tasks));
     Py_RETURN_NONE;
 }
 
@@ -350,37 +346,27 @@ PyObject *queue_set_tasks(PyObject *object, PyObject *tasks)
 struct method_object {
     PyObject_HEAD struct state *state;
     enum fast_method method;
-    PyObject *(*vectorcall)(PyObject *, PyObject *const *, size_t, PyObject *);
+    vectorcallfunc vectorcall;
 };
 
-/* Python 3.11 implements the vectorcall protocol (PEP 590), but the limited API declares it only
- * from 3.12 on. */
-#ifndef Py_TPFLAGS_HAVE_VECTORCALL
-#define Py_TPFLAGS_HAVE_VECTORCALL (1UL << 11)
-#endif
-#ifndef PY_VECTORCALL_ARGUMENTS_OFFSET
-#define PY_VECTORCALL_ARGUMENTS_OFFSET ((size_t)1 << (8 * sizeof(size_t) - 1))
-#endif
-
 static PyMethodDef fast_methods[] = {
-    [FAST_GET] = {"get", FAST(fast_get), NULL},
-    [FAST_TASK_DONE] = {"task_done", FAST(fast_task_done), NULL},
-    {NULL, NULL, 0, NULL},
+    [FAST_GET] = {"get", FAST(fast_get), nullptr},
+    [FAST_TASK_DONE] = {"task_done", FAST(fast_task_done), nullptr},
+    {},
 };
 
 static PyObject *method_vectorcall(PyObject *object, PyObject *const *args, size_t count,
                                    PyObject *kwnames)
 {
-    typedef PyObject *function(PyObject *, PyObject *const *, Py_ssize_t, PyObject *);
     const struct method_object *self = (struct method_object *)object;
     const struct fast_state *fast = &self->state->fast[self->method];
-    const Py_ssize_t nargs = (Py_ssize_t)(count & ~PY_VECTORCALL_ARGUMENTS_OFFSET);
+    const Py_ssize_t nargs = PyVectorcall_NARGS(count);
     if (!fast->general) /* The interpreter is exiting. */
         return PyErr_Format(PyExc_RuntimeError, "the module mpqueue._native was unloaded");
     if (nargs == 0 || !PyObject_TypeCheck(args[0], self->state->queue_type))
         return PyErr_Format(PyExc_TypeError, "%s() must be called on an mpqueue.Queue",
                             fast->definition.ml_name);
-    function *call = (function *)(void (*)(void))fast->definition.ml_meth;
+    auto call = (PyCFunctionFastWithKeywords)(void (*)(void))fast->definition.ml_meth;
     return call(args[0], args + 1, nargs - 1, kwnames);
 }
 
@@ -390,17 +376,17 @@ static PyObject *method_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNU
     const char *name;
     PyObject *descriptor, *doc;
     if (!state || !PyArg_ParseTuple(args, "sOU:FastMethod", &name, &descriptor, &doc))
-        return NULL;
+        return nullptr;
 #if FREE_THREADED
     if (methods_add_lock(fast_methods) < 0)
-        return NULL;
+        return nullptr;
 #endif
     const enum fast_method method = strcmp(name, "get") == 0 ? FAST_GET : FAST_TASK_DONE;
-    const char *text = PyUnicode_AsUTF8AndSize(doc, NULL);
+    const char *text = PyUnicode_AsUTF8AndSize(doc, nullptr);
     PyObject *general =
-        text ? PyObject_CallMethod(descriptor, "__get__", "OO", Py_None, type) : NULL;
+        text ? PyObject_CallMethod(descriptor, "__get__", "OO", Py_None, type) : nullptr;
     if (!general)
-        return NULL;
+        return nullptr;
     /* Store the PyMethodDef and its docstring in the module state, because a bound method points to
      * them and can outlive this FastMethod object. */
     struct fast_state *fast = &state->fast[method];
@@ -429,22 +415,22 @@ static PyObject *method_bind(PyObject *object, PyObject *instance, PyObject *Py_
     if (!PyObject_TypeCheck(instance, self->state->queue_type) ||
         (self->method == FAST_TASK_DONE && (is_handling_exception() || may_run_loop(self->state))))
         return PyObject_CallMethod(fast->descriptor, "__get__", "(O)", instance);
-    return PyCFunction_NewEx(&fast->definition, instance, NULL);
+    return PyCFunction_NewEx(&fast->definition, instance, nullptr);
 }
 
 /* Like other method descriptors, this one can be called with the instance as the first argument. */
 static PyObject *method_call(PyObject *object, PyObject *args, PyObject *kwargs)
 {
-    PyObject *general = method_bind(object, NULL, NULL);
-    PyObject *result = general ? UNLOCKED(PyObject_Call(general, args, kwargs)) : NULL;
+    PyObject *general = method_bind(object, nullptr, nullptr);
+    PyObject *result = general ? UNLOCKED(PyObject_Call(general, args, kwargs)) : nullptr;
     Py_XDECREF(general);
     return result;
 }
 
 static PyMemberDef method_members[] = {
-    {"__vectorcalloffset__", T_PYSSIZET, offsetof(struct method_object, vectorcall), READONLY,
-     NULL},
-    {NULL, 0, 0, 0, NULL},
+    {"__vectorcalloffset__", Py_T_PYSSIZET, offsetof(struct method_object, vectorcall), Py_READONLY,
+     nullptr},
+    {},
 };
 
 static PyType_Slot method_slots[] = {
@@ -455,7 +441,7 @@ static PyType_Slot method_slots[] = {
     {Py_tp_call, method_call},
     {Py_tp_descr_get, method_bind},
     {Py_tp_members, method_members},
-    {0, NULL},
+    {},
 };
 
 PyType_Spec fast_method_spec = {

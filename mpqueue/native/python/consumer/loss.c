@@ -19,7 +19,7 @@
 static int loss_callback(PyObject *on_loss, PyObject *exception)
 {
     PyObject *callable = Py_NewRef(on_loss);
-    PyObject *done = UNLOCKED(PyObject_CallFunctionObjArgs(callable, exception, NULL));
+    PyObject *done = UNLOCKED(PyObject_CallFunctionObjArgs(callable, exception, nullptr));
     Py_DECREF(callable);
     Py_XDECREF(done);
     return done ? 0 : -1;
@@ -53,11 +53,10 @@ int loss_report(struct consumer_object *self, const struct mpq_error *error, boo
         return loss_deliver(self, error, keep);
     /* A signal handler raised an exception, which must propagate. The core reports each loss only
      * once, so first pass the loss to on_loss or save it for the next call. */
-    PyObject *type, *value, *traceback;
-    PyErr_Fetch(&type, &value, &traceback);
+    PyObject *raised = PyErr_GetRaisedException();
     if (loss_deliver(self, error, true) < 0)
         error_report((PyObject *)self);
-    PyErr_Restore(type, value, traceback);
+    PyErr_SetRaisedException(raised);
     return -1;
 }
 
@@ -66,7 +65,7 @@ int loss_raise(struct consumer_object *self)
     PyObject *exception = self->pending;
     if (LIKELY(!exception))
         return 0;
-    self->pending = NULL;
+    self->pending = nullptr;
     raise_instance(exception);
     return -1;
 }
@@ -78,13 +77,13 @@ static int loss_report_pending(struct consumer_object *self)
     struct mpq_error error;
     PyObject *exception = self->pending;
     if (self->on_loss && exception) {
-        self->pending = NULL;
+        self->pending = nullptr;
         const int result = loss_callback(self->on_loss, exception);
         Py_DECREF(exception);
         if (result < 0)
             return -1;
     }
-    if (!self->on_loss || role_check(self->role, NULL) != MPQ_OK ||
+    if (!self->on_loss || role_check(self->role, nullptr) != MPQ_OK ||
         !mpq_take_pending_loss(self->role->consumer, &error))
         return 0;
     return loss_report(self, &error, false);
@@ -93,10 +92,10 @@ static int loss_report_pending(struct consumer_object *self)
 PyObject *consumer_report_losses(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct consumer_object *self = (struct consumer_object *)object;
-    if (!self->role || role_check(self->role, NULL) != MPQ_OK)
+    if (!self->role || role_check(self->role, nullptr) != MPQ_OK)
         Py_RETURN_NONE;
     events_report((struct queue_object *)self->queue);
     if (loss_report_pending(self) < 0)
-        return NULL;
+        return nullptr;
     Py_RETURN_NONE;
 }

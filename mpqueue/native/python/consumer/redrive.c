@@ -19,29 +19,29 @@
 PyObject *consumer_redrive(PyObject *object, PyObject *args)
 {
     struct consumer_object *self = (struct consumer_object *)object;
-    PyObject *given, *queue, *seconds = NULL;
+    PyObject *given, *queue, *seconds = nullptr;
     uint64_t timeout = 0, seqs[REDRIVE_CHUNK], tokens[REDRIVE_CHUNK];
     if (!PyArg_ParseTuple(args, "O!O!|O:_redrive", &PyTuple_Type, &given, self->state->queue_type,
                           &queue, &seconds) ||
         (seconds && timeout_parse(seconds, &timeout) < 0))
-        return NULL;
+        return nullptr;
     struct item_object *items[REDRIVE_CHUNK];
     uint32_t count = 0, moved = 0;
     for (; count < REDRIVE_CHUNK && count < PyTuple_Size(given); count++) {
         items[count] = item_check_owner(self, PyTuple_GetItem(given, count));
         if (!items[count])
-            return NULL;
+            return nullptr;
         seqs[count] = items[count]->seq;
         tokens[count] = items[count]->token;
     }
-    struct handle *handle = count ? handle_if_open((struct queue_object *)queue) : NULL;
+    struct handle *handle = count ? handle_if_open((struct queue_object *)queue) : nullptr;
     if (!handle)
-        return count ? NULL : PyLong_FromLong(0);
+        return count ? nullptr : PyLong_FromLong(0);
     struct role *role = items[0]->role;
     struct mpq_error error;
     struct waiter waiter;
     waiter_begin(&waiter, handle, deadline_after(timeout));
-    waiter.producer = timeout == FOREVER ? queue : NULL;
+    waiter.producer = timeout == FOREVER ? queue : nullptr;
     mpq_status status = mpq_redrive(role->consumer, seqs, tokens, count, handle->queue,
                                     &waiter.call, &moved, &error);
     const bool gone = status == MPQ_STALE || status == MPQ_CORRUPT;
@@ -49,7 +49,7 @@ PyObject *consumer_redrive(PyObject *object, PyObject *args)
     for (uint32_t i = 0; i < moved || (i == 0 && gone); i++)
         items[i]->settled = 1;
     if (status != MPQ_OK && (status != MPQ_CORRUPT || loss_report(self, &error, false) < 0))
-        return PyErr_Occurred() ? NULL : error_raise(self->state, status, &error);
+        return PyErr_Occurred() ? nullptr : error_raise(self->state, status, &error);
     return PyLong_FromUnsignedLong(moved);
 }
 
@@ -58,11 +58,11 @@ PyObject *consumer_redrive_skip(PyObject *object, PyObject *one)
     struct consumer_object *self = (struct consumer_object *)object;
     struct item_object *item = item_check_owner(self, one);
     if (!item)
-        return NULL;
+        return nullptr;
     /* Undo the attempt. An error can be ignored, because a delivery that has ended needs no
      * action. */
     if (!item->settled)
-        (void)!mpq_refund_attempt(item->role->consumer, item->seq, item->token, NULL);
+        (void)!mpq_refund_attempt(item->role->consumer, item->seq, item->token, nullptr);
     item->settled = 1;
     Py_RETURN_NONE;
 }

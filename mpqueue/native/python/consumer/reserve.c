@@ -36,12 +36,12 @@
 static int report_blocked(struct consumer_object *self)
 {
     const uint64_t now = mpq_monotonic_ns();
-    if (now < self->stall_check_ns || role_check(self->role, NULL) != MPQ_OK)
+    if (now < self->stall_check_ns || role_check(self->role, nullptr) != MPQ_OK)
         return 0;
     self->stall_check_ns = now + STALL_CHECK_NS;
     if (!mpq_any_in_flight(self->role->consumer))
         return 0;
-    PyObject *result = PyObject_CallMethod(self->queue, "_reserve_blocked", NULL);
+    PyObject *result = PyObject_CallMethod(self->queue, "_reserve_blocked", nullptr);
     Py_XDECREF(result);
     return result ? 0 : -1;
 }
@@ -155,13 +155,13 @@ inline PyObject *item_next(struct consumer_object *self, uint64_t timeout, struc
             buffer.bytes = sizeof small;
             buffer.max_bytes = ONE_PASS_BYTES;
         }
-        PyObject *body = NULL, *wrapped = NULL;
+        PyObject *body = nullptr, *wrapped = nullptr;
         int found = operation_wait(self, OP_RESERVE, timeout, range, &buffer, &item);
         if (found == 0)
             Py_RETURN_NONE;
         if (found == 2) {
-            if (!(body = PyBytes_FromStringAndSize(NULL, buffer.needed_bytes)))
-                return NULL;
+            if (!(body = PyBytes_FromStringAndSize(nullptr, buffer.needed_bytes)))
+                return nullptr;
             buffer = (struct mpq_buffer){.data = (uint8_t *)PyBytes_AsString(body),
                                          .bytes = buffer.needed_bytes};
             found = operation_wait(self, OP_RESERVE, 0, range, &buffer, &item);
@@ -171,7 +171,7 @@ inline PyObject *item_next(struct consumer_object *self, uint64_t timeout, struc
          * item was corrupt, so use `body` only if the returned item has exactly that size. */
         if (LIKELY(found > 0)) {
             const bool filled = body && !item.segment && item.length == Py_SIZE(body);
-            wrapped = item_wrap(self, &item, filled ? body : NULL, false);
+            wrapped = item_wrap(self, &item, filled ? body : nullptr, false);
             if (LIKELY(wrapped))
                 ((struct item_object *)wrapped)->single = 1;
             if (UNLIKELY(item.attempts > 1) && wrapped)
@@ -192,9 +192,9 @@ PyObject *consumer_reserve(PyObject *object, PyObject *const *args, Py_ssize_t n
         PyObject *given[ARGUMENTS_MAX];
         if (arguments_parse(self->state, SIGNATURE_RESERVE, args, nargs, kwnames, given) < 0 ||
             timeout_parse(given[0], &timeout) < 0)
-            return NULL;
+            return nullptr;
     }
-    return item_next(self, timeout, NULL);
+    return item_next(self, timeout, nullptr);
 }
 
 /* One call of consumer_redrive_next() skips at most this many dead letters before it returns to
@@ -207,32 +207,32 @@ PyObject *consumer_redrive_next(PyObject *object, PyObject *argument)
     const uint64_t seq = PyLong_AsUnsignedLongLong(argument);
     for (uint32_t skipped = 0; !PyErr_Occurred(); skipped++) {
         struct mpq_item item;
-        const int found = operation_wait(self, OP_RESERVE, 0, NULL, NULL, &item);
+        const int found = operation_wait(self, OP_RESERVE, 0, nullptr, nullptr, &item);
         if (found <= 0)
-            return found == 0 ? Py_NewRef(Py_None) : NULL;
+            return found == 0 ? Py_NewRef(Py_None) : nullptr;
         if (item.seq < seq && skipped < SKIP_MAX) {
-            (void)!mpq_refund_attempt(self->role->consumer, item.seq, item.token, NULL);
+            (void)!mpq_refund_attempt(self->role->consumer, item.seq, item.token, nullptr);
             mpq_segment_release(item.segment);
             continue;
         }
-        PyObject *wrapped = item_wrap(self, &item, NULL, false);
+        PyObject *wrapped = item_wrap(self, &item, nullptr, false);
         if (wrapped) {
             ((struct item_object *)wrapped)->single = 1;
             return wrapped;
         }
     }
-    return NULL;
+    return nullptr;
 }
 
 PyObject *consumer_reserve_range(PyObject *object, PyObject *args)
 {
     unsigned long long first, end;
     if (!PyArg_ParseTuple(args, "KK:_reserve_range", &first, &end))
-        return NULL;
+        return nullptr;
     struct mpq_range range = {.first = first, .end = end};
     PyObject *item = item_next((struct consumer_object *)object, 0, &range);
     if (!item)
-        return NULL;
+        return nullptr;
     first = item != Py_None ? range.next : first;
     return Py_BuildValue("(NKOO)", item, first, range.incomplete ? Py_True : Py_False,
                          range.isolating ? Py_True : Py_False);
@@ -246,8 +246,8 @@ PyObject *consumer_take(PyObject *object, PyObject *const *args, Py_ssize_t narg
     uint64_t timeout;
     if (arguments_parse(self->state, SIGNATURE_TAKE, args, nargs, kwnames, given) < 0 ||
         timeout_parse(given[0], &timeout) < 0)
-        return NULL;
-    PyObject *item = item_next(self, timeout, NULL);
+        return nullptr;
+    PyObject *item = item_next(self, timeout, nullptr);
     if (item == Py_None)
         return item;
     if (item && self->typed && typed_decode((struct typed_object *)item) < 0)
@@ -263,14 +263,12 @@ PyObject *consumer_take(PyObject *object, PyObject *const *args, Py_ssize_t narg
                      (unsigned long long)taken->seq);
     /* The ack or its sync failed, or a signal handler raised. The item may be acked, so attach it
      * to the exception, where the caller can still retrieve it. */
-    PyObject *type, *value, *traceback;
-    PyErr_Fetch(&type, &value, &traceback);
-    PyErr_NormalizeException(&type, &value, &traceback);
-    if (PyObject_SetAttrString(value, "item", item) < 0)
+    PyObject *raised = PyErr_GetRaisedException();
+    if (PyObject_SetAttrString(raised, "item", item) < 0)
         error_ignore();
-    PyErr_Restore(type, value, traceback);
+    PyErr_SetRaisedException(raised);
     Py_DECREF(item);
-    return NULL;
+    return nullptr;
 }
 
 PyObject *consumer_peek(PyObject *object, PyObject *Py_UNUSED(ignored))
@@ -278,13 +276,13 @@ PyObject *consumer_peek(PyObject *object, PyObject *Py_UNUSED(ignored))
     struct consumer_object *self = (struct consumer_object *)object;
     struct mpq_item item;
     int found;
-    while ((found = operation_wait(self, OP_PEEK, 0, NULL, NULL, &item)) > 0) {
-        PyObject *wrapped = item_wrap(self, &item, NULL, true);
+    while ((found = operation_wait(self, OP_PEEK, 0, nullptr, nullptr, &item)) > 0) {
+        PyObject *wrapped = item_wrap(self, &item, nullptr, true);
         if (wrapped || PyErr_Occurred())
             return wrapped;
     }
     if (found < 0)
-        return NULL;
+        return nullptr;
     Py_RETURN_NONE;
 }
 
@@ -296,11 +294,11 @@ PyObject *consumer_wait(PyObject *object, PyObject *const *args, Py_ssize_t narg
     uint64_t timeout;
     if (arguments_parse(self->state, SIGNATURE_WAIT, args, nargs, kwnames, given) < 0 ||
         timeout_parse(given[0], &timeout) < 0)
-        return NULL;
-    struct mpq_item item = {.segment = NULL};
-    int found = operation_wait(self, OP_WAIT, timeout, NULL, NULL, &item);
+        return nullptr;
+    struct mpq_item item = {.segment = nullptr};
+    int found = operation_wait(self, OP_WAIT, timeout, nullptr, nullptr, &item);
     if (found < 0)
-        return NULL;
+        return nullptr;
     if (found > 0)
         mpq_segment_release(item.segment);
     return PyBool_FromLong(found > 0);

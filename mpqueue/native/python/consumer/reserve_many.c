@@ -69,13 +69,13 @@ static int collector_add(struct consumer_object *self, struct collector *collect
     bool failed = false;
     for (uint32_t i = 0; i < taken; i++) {
         if (UNLIKELY(failed)) { /* return the remaining items to the queue */
-            (void)!mpq_unreserve(self->role->consumer, items[i].seq, items[i].token, NULL);
+            (void)!mpq_unreserve(self->role->consumer, items[i].seq, items[i].token, nullptr);
             mpq_segment_release(items[i].segment);
-        } else if (LIKELY(wrapped[count] = item_wrap(self, &items[i], NULL, false))) {
+        } else if (LIKELY(wrapped[count] = item_wrap(self, &items[i], nullptr, false))) {
             collector->bytes += items[i].length;
             count++;
         } else {
-            failed = PyErr_Occurred() != NULL;
+            failed = PyErr_Occurred() != nullptr;
         }
     }
     collector->got += count;
@@ -87,8 +87,8 @@ static int collector_add(struct consumer_object *self, struct collector *collect
 static bool collector_complete(struct consumer_object *self, const struct collector *collector)
 {
     bool at_end = false;
-    return collector->got && mpq_consumer_at_end(self->role->consumer, &at_end, NULL) == MPQ_OK &&
-           at_end;
+    return collector->got &&
+           mpq_consumer_at_end(self->role->consumer, &at_end, nullptr) == MPQ_OK && at_end;
 }
 
 /* Sets or clears the `prefetched` flag of each collected item. The flag means that the application
@@ -102,7 +102,7 @@ static bool collector_set_prefetched(struct role *role, struct collector *collec
     const uint64_t end = prefetched ? collector->got : collector->prefetched;
     bool in_flight = true;
     for (uint64_t i = prefetched ? collector->prefetched : 0;
-         i < end && role_check(role, NULL) == MPQ_OK; i++) {
+         i < end && role_check(role, nullptr) == MPQ_OK; i++) {
         if (collector->batch) {
             const struct reserved_entry *entry = &collector->batch->entries[i];
             in_flight &= mpq_set_prefetched(role->consumer, entry->seq, entry->token, prefetched);
@@ -180,7 +180,7 @@ static int collector_run(struct consumer_object *self, struct collector *collect
         /* Flag the collected items as prefetched, so that their leases cannot expire. That fails if
          * an item is no longer in flight, for example after a rewind() in another thread. Stop in
          * that case, because the next step could add the same item to the batch again. */
-        if (role_check(self->role, NULL) == MPQ_OK && mpq_grants_leases(self->role->consumer) &&
+        if (role_check(self->role, nullptr) == MPQ_OK && mpq_grants_leases(self->role->consumer) &&
             !collector_set_prefetched(self->role, collector, true))
             break;
         enum step step = collector_step(self, collector, lingering ? linger == 0 : timeout == 0);
@@ -219,28 +219,28 @@ PyObject *consumer_reserve_many(PyObject *object, PyObject *const *args, Py_ssiz
     struct consumer_object *self = (struct consumer_object *)object;
     PyObject *given[ARGUMENTS_MAX];
     uint64_t linger = 0, timeout;
-    struct collector collector = {0};
+    struct collector collector = {};
     if (arguments_parse(self->state, SIGNATURE_RESERVE_MANY, args, nargs, kwnames, given) < 0 ||
         (given[2] && seconds_parse(given[2], "linger", &linger) < 0) ||
         timeout_parse(given[3], &timeout) < 0)
-        return NULL;
-    Py_ssize_t wanted = PyNumber_AsSsize_t(given[0], NULL); /* clamps on overflow */
+        return nullptr;
+    Py_ssize_t wanted = PyNumber_AsSsize_t(given[0], nullptr); /* clamps on overflow */
     if (wanted == -1 && PyErr_Occurred())
-        return NULL;
+        return nullptr;
     if (given[1] && given[1] != Py_None &&
         number_parse(given[1], "max_bytes", &collector.bytes_max) < 0)
-        return NULL;
+        return nullptr;
     if (wanted < 1 || (given[1] && given[1] != Py_None && !collector.bytes_max))
         return PyErr_Format(PyExc_ValueError, "reserve_many() requires n >= 1 and max_bytes >= 1");
     if (!role_of(self) || loss_raise(self) < 0)
-        return NULL;
+        return nullptr;
     collector.wanted = (uint64_t)wanted;
     if (collector_run(self, &collector, linger, timeout) == 0)
         return collector.list ? collector.list : PyList_New(0);
     for (Py_ssize_t i = 0; collector.list && i < PyList_Size(collector.list); i++)
         item_unreserve((struct item_object *)PyList_GetItem(collector.list, i));
     Py_XDECREF(collector.list);
-    return NULL;
+    return nullptr;
 }
 
 /* Implements Consumer._reserve_buffer(type, n, max_bytes, linger, timeout), which reserves items
@@ -256,7 +256,7 @@ PyObject *consumer_reserve_buffer(PyObject *object, PyObject *args)
                           &linger_given, &timeout_given) ||
         seconds_parse(linger_given, "linger", &linger) < 0 ||
         timeout_parse(timeout_given, &timeout) < 0 || !role_of(self) || loss_raise(self) < 0)
-        return NULL;
+        return nullptr;
     struct collector collector = {.wanted = wanted, .bytes_max = max_bytes};
     collector.batch = reserved_new(self, type);
     if (collector.batch && reserved_begin(collector.batch, self->batch_bytes) == 0 &&
@@ -267,5 +267,5 @@ PyObject *consumer_reserve_buffer(PyObject *object, PyObject *args)
     if (collector.batch)
         reserved_unreserve(collector.batch);
     Py_XDECREF((PyObject *)collector.batch);
-    return NULL;
+    return nullptr;
 }

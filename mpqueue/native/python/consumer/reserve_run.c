@@ -79,13 +79,13 @@ PyObject *consumer_reserve_run(PyObject *object, PyObject *args)
     if (!PyArg_ParseTuple(args, "O!IIO:_reserve_run", &PyType_Type, &type, &run.wanted, &run.length,
                           &seconds) ||
         timeout_parse(seconds, &timeout) < 0 || !role_of(self) || loss_raise(self) < 0)
-        return NULL;
+        return nullptr;
     for (;;) {
         struct reserved_object *found = reserved_new(self, type);
         const int reserved = found ? run_wait(self, &run, timeout) : -1;
         bool exported = false;
         if (reserved == 0)
-            exported = (found->data = PyBytes_FromStringAndSize(NULL, 0)) != NULL;
+            exported = (found->data = PyBytes_FromStringAndSize(nullptr, 0)) != nullptr;
         else if (reserved > 0)
             exported = run_export(found, &run);
         if (reserved > 0)
@@ -98,6 +98,6 @@ PyObject *consumer_reserve_run(PyObject *object, PyObject *args)
             reserved_unreserve(found);
         Py_XDECREF((PyObject *)found);
         if (PyErr_Occurred())
-            return NULL;
+            return nullptr;
     }
 }

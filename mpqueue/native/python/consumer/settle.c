@@ -27,13 +27,13 @@ PyObject *consumer_ack(PyObject *object, PyObject *const *args, Py_ssize_t nargs
         PyObject *given[ARGUMENTS_MAX];
         if (arguments_parse(self->state, SIGNATURE_ACK, args, nargs, kwnames, given) < 0 ||
             flag_parse(given[1], &durable) < 0)
-            return NULL;
+            return nullptr;
         one = given[0];
     }
     role_report_closed(self->role);
     struct item_object *item = item_check_owner(self, one);
     if (!item || item_ack(item, durable) < 0)
-        return NULL;
+        return nullptr;
     Py_RETURN_NONE;
 }
 
@@ -107,16 +107,16 @@ PyObject *consumer_ack_many(PyObject *object, PyObject *const *args, Py_ssize_t 
     if (!role_of(self) ||
         arguments_parse(self->state, SIGNATURE_ACK_MANY, args, nargs, kwnames, given) < 0 ||
         flag_parse(given[1], &durable) < 0)
-        return NULL;
+        return nullptr;
     /* On free-threaded Python, copy a list, because another thread could change it. */
     PyObject *items = !FREE_THREADED && PyList_CheckExact(given[0]) ? Py_NewRef(given[0])
                                                                     : PySequence_Tuple(given[0]);
     if (!items)
-        return NULL;
+        return nullptr;
     int failed = Py_SIZE(items) ? many_ack(self, items, durable) : 0;
     Py_DECREF(items);
     if (failed < 0)
-        return NULL;
+        return nullptr;
     Py_RETURN_NONE;
 }
 
@@ -124,12 +124,12 @@ PyObject *consumer_nack(PyObject *object, PyObject *const *args, Py_ssize_t narg
                         PyObject *kwnames)
 {
     struct consumer_object *self = (struct consumer_object *)object;
-    PyObject *given[ARGUMENTS_MAX] = {nargs ? args[0] : NULL};
+    PyObject *given[ARGUMENTS_MAX] = {nargs ? args[0] : nullptr};
     const int parsed = arguments_parse(self->state, SIGNATURE_NACK, args, nargs, kwnames, given);
     if (given[0] && PyObject_TypeCheck(given[0], self->state->item_type))
         ((struct item_object *)given[0])->rejected = 1;
-    struct item_object *item = parsed < 0 ? NULL : item_check_owner(self, given[0]);
-    return item ? nack_with_reason(item, given[1], given[2]) : NULL;
+    struct item_object *item = parsed < 0 ? nullptr : item_check_owner(self, given[0]);
+    return item ? nack_with_reason(item, given[1], given[2]) : nullptr;
 }
 
 PyObject *consumer_rewind(PyObject *object, PyObject *Py_UNUSED(ignored))
@@ -137,7 +137,7 @@ PyObject *consumer_rewind(PyObject *object, PyObject *Py_UNUSED(ignored))
     struct consumer_object *self = (struct consumer_object *)object;
     struct role *role = role_of(self);
     if (!role)
-        return NULL;
+        return nullptr;
     uint64_t items = 0, bytes = 0;
     struct mpq_error error;
     uint32_t most_attempts;
@@ -156,7 +156,7 @@ PyObject *consumer_checkpoint(PyObject *object, PyObject *Py_UNUSED(ignored))
     struct consumer_object *self = (struct consumer_object *)object;
     struct role *role = role_of(self);
     if (!role)
-        return NULL;
+        return nullptr;
     struct mpq_error error;
     struct waiter waiter;
     waiter_begin(&waiter, role->handle, FOREVER);
@@ -171,7 +171,7 @@ PyObject *consumer_requeue(PyObject *object, PyObject *one)
     struct consumer_object *self = (struct consumer_object *)object;
     struct item_object *item = item_check_owner(self, one);
     if (!item)
-        return NULL;
+        return nullptr;
     struct mpq_error error;
     item->rejected = 1;
     PyThreadState *thread = PyEval_SaveThread();
@@ -180,6 +180,6 @@ PyObject *consumer_requeue(PyObject *object, PyObject *one)
     if (status == MPQ_OK || status == MPQ_CORRUPT)
         item->settled = 1;
     if (status != MPQ_OK && item_settle_failed(item, status, &error) < 0)
-        return NULL;
+        return nullptr;
     Py_RETURN_NONE;
 }

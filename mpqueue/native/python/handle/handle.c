@@ -17,7 +17,7 @@ void handle_release(struct handle *handle)
      * records it for all processes. */
     struct mpq_call call = {.deadline_ns = FOREVER};
     PyThreadState *thread = PyEval_SaveThread();
-    (void)mpq_close(handle->queue, &call, NULL);
+    (void)mpq_close(handle->queue, &call, nullptr);
     mpq_free(handle->queue);
     PyEval_RestoreThread(thread);
     Py_XDECREF(handle->cipher);
@@ -27,11 +27,11 @@ void handle_release(struct handle *handle)
 
 struct handle *handle_of(struct queue_object *queue)
 {
-    if (LIKELY(queue->handle != NULL))
+    if (LIKELY(queue->handle != nullptr))
         return queue->handle;
     error_format(queue->state, MPQ_CLOSED,
                  "this queue was never opened, because Queue.__init__() failed or was not called");
-    return NULL;
+    return nullptr;
 }
 
 struct handle *handle_if_open(struct queue_object *queue)
@@ -42,7 +42,7 @@ struct handle *handle_if_open(struct queue_object *queue)
     if (handle)
         error_format(queue->state, MPQ_CLOSED, "%s: this handle was closed; open the queue again",
                      mpq_path(handle->queue));
-    return NULL;
+    return nullptr;
 }
 
 void events_report(struct queue_object *queue)
@@ -84,7 +84,7 @@ int handle_join(struct handle *handle)
         return 0;
     struct waiter waiter;
     waiter_begin(&waiter, handle, FOREVER);
-    const mpq_status status = mpq_ensure_joined(handle->queue, &waiter.call, NULL);
+    const mpq_status status = mpq_ensure_joined(handle->queue, &waiter.call, nullptr);
     /* Fail only if a signal handler raised. If joining failed for another reason, the caller's next
      * core call reports the error. */
     return waiter_end(&waiter, status) == MPQ_INTERRUPTED ? -1 : 0;

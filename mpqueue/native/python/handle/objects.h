@@ -145,7 +145,7 @@ static inline const uint8_t *item_ext_find(const struct item_object *item, uint1
 {
     return item->ext ? mpq_extension_find((const uint8_t *)PyBytes_AsString(item->ext),
                                           (size_t)PyBytes_Size(item->ext), type, length)
-                     : NULL;
+                     : nullptr;
 }
 
 #endif

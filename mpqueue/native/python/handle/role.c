@@ -22,7 +22,7 @@ void role_destroy(struct role *role)
     /* Closing persists acks. An error cannot be raised here, but the core records it in the
      * queue. */
     PyThreadState *thread = PyEval_SaveThread();
-    (void)mpq_consumer_close(role->consumer, NULL);
+    (void)mpq_consumer_close(role->consumer, nullptr);
     mpq_consumer_free(role->consumer);
     PyEval_RestoreThread(thread);
     handle_release(role->handle);
@@ -31,11 +31,11 @@ void role_destroy(struct role *role)
 
 void role_auto_close(struct role *role)
 {
-    if (role_check(role, NULL) != MPQ_OK || !mpq_consumer_is_local(role->consumer))
+    if (role_check(role, nullptr) != MPQ_OK || !mpq_consumer_is_local(role->consumer))
         return;
     role->users++;
     PyThreadState *thread = PyEval_SaveThread();
-    const mpq_status status = mpq_consumer_sync(role->consumer, NULL);
+    const mpq_status status = mpq_consumer_sync(role->consumer, nullptr);
     PyEval_RestoreThread(thread);
     /* Leave the consumer open in two cases:
      * - Another thread started to use the consumer during the sync. That thread closes it when its
@@ -45,7 +45,7 @@ void role_auto_close(struct role *role)
         return;
     role->closing = role->auto_closed = true;
     thread = PyEval_SaveThread();
-    (void)mpq_consumer_close(role->consumer, NULL);
+    (void)mpq_consumer_close(role->consumer, nullptr);
     PyEval_RestoreThread(thread);
 }
 
@@ -69,7 +69,7 @@ mpq_status role_check(const struct role *role, struct mpq_error *error)
 
 void role_report_closed(struct role *role)
 {
-    if (LIKELY(!role || role_check(role, NULL) != MPQ_CLOSED) || role->reported_closed)
+    if (LIKELY(!role || role_check(role, nullptr) != MPQ_CLOSED) || role->reported_closed)
         return;
     role->reported_closed = true;
     PyObject *path = PyUnicode_DecodeFSDefault(mpq_path(role->handle->queue));
@@ -87,7 +87,7 @@ struct role *role_of(struct consumer_object *consumer)
     if (role)
         (void)role_check(role, &error);
     error_raise(consumer->state, MPQ_CLOSED, &error);
-    return NULL;
+    return nullptr;
 }
 
 int role_sync(struct role *role, bool durable)
@@ -110,15 +110,15 @@ struct item_object *item_check_owner(struct consumer_object *self, PyObject *obj
     if (!PyObject_TypeCheck(object, self->state->item_type)) {
         PyErr_Format(PyExc_TypeError, "only an Item can be acked or nacked, not %R",
                      (PyObject *)Py_TYPE(object));
-        return NULL;
+        return nullptr;
     }
     struct item_object *item = (struct item_object *)object;
     if (!role_of(self))
-        return NULL;
+        return nullptr;
     if (LIKELY(item->role == self->role))
         return item;
     error_format(self->state, MPQ_STALE,
                  "item %llu was delivered by another consumer; settle it through that consumer",
                  (unsigned long long)item->seq);
-    return NULL;
+    return nullptr;
 }

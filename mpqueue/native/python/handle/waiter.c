@@ -12,7 +12,7 @@
 #include "python/support/error.h"
 #include "python/support/process.h"
 
-static _Thread_local struct waiter *innermost;
+static thread_local struct waiter *innermost;
 
 static bool close_is_deferred(const struct waiter *waiter)
 {
@@ -27,7 +27,7 @@ int waiter_report_blocked(PyObject *producer, const struct handle *handle)
     if (!producer || handle->closing || !mpq_is_joined(handle->queue) ||
         !mpq_producer_blocked(handle->queue))
         return 0;
-    PyObject *result = PyObject_CallMethod(producer, "_put_blocked", NULL);
+    PyObject *result = PyObject_CallMethod(producer, "_put_blocked", nullptr);
     Py_XDECREF(result);
     return result ? 0 : -1;
 }
@@ -54,7 +54,7 @@ void waiter_begin(struct waiter *waiter, struct handle *handle, uint64_t deadlin
     waiter->call.check = check_signals;
     waiter->call.arg = waiter;
     waiter->handle = handle;
-    waiter->producer = NULL;
+    waiter->producer = nullptr;
     waiter->outer = innermost;
     innermost = waiter;
     if (handle)
@@ -74,8 +74,7 @@ bool waiter_is_active(const struct handle *handle)
  * failure is reported as an unraisable exception. */
 static void close_now(struct handle *handle)
 {
-    PyObject *type, *value, *traceback;
-    PyErr_Fetch(&type, &value, &traceback);
+    PyObject *raised = PyErr_GetRaisedException();
     struct mpq_error error;
     const struct mpq_call call = {.deadline_ns = FOREVER};
     PyThreadState *thread = PyEval_SaveThread();
@@ -84,9 +83,9 @@ static void close_now(struct handle *handle)
     handle->close_deferred_by = 0;
     if (status != MPQ_OK) {
         error_raise(handle->state, status, &error);
-        error_report(NULL);
+        error_report(nullptr);
     }
-    PyErr_Restore(type, value, traceback);
+    PyErr_SetRaisedException(raised);
 }
 
 mpq_status waiter_end(struct waiter *waiter, mpq_status status)
@@ -108,18 +107,18 @@ mpq_status waiter_end(struct waiter *waiter, mpq_status status)
 
 int greenlet_sleeper(struct state *state, uint64_t deadline_ns, PyObject **sleep)
 {
-    *sleep = NULL;
+    *sleep = nullptr;
     /* Do not switch greenlets if the call does not wait. Do not switch either if a signal handler
      * made this call during another core call, because that call is still in progress (I3). */
     if (deadline_ns == 0 || deadline_ns == MPQ_DEADLINE_UNCOUNTED || innermost)
         return 0;
     PyObject *monkey = PyImport_GetModule(state->gevent_name);
-    PyObject *module = monkey ? PyImport_ImportModule("mpqueue._util.greenlets") : NULL;
+    PyObject *module = monkey ? PyImport_ImportModule("mpqueue._util.greenlets") : nullptr;
     Py_XDECREF(monkey);
     error_ignore(); /* Looking up or importing a module can fail while the interpreter exits. */
     if (LIKELY(!module))
         return 0;
-    PyObject *found = PyObject_CallMethod(module, "sleeper", NULL);
+    PyObject *found = PyObject_CallMethod(module, "sleeper", nullptr);
     Py_DECREF(module);
     if (found == Py_None)
         Py_DECREF(found);

@@ -63,9 +63,9 @@ PyObject *item_method_ack(PyObject *object, PyObject *const *args, Py_ssize_t na
         if (arguments_parse(self->role->state, SIGNATURE_ITEM_ACK, args, nargs, kwnames, given) <
                 0 ||
             flag_parse(given[0], &durable) < 0)
-            return NULL;
+            return nullptr;
     }
     if (item_ack(self, durable) < 0)
-        return NULL;
+        return nullptr;
     Py_RETURN_NONE;
 }

@@ -36,11 +36,11 @@ int body_copy_out(void *to, const uint8_t *from, size_t length)
 /* `inline` makes link-time optimization inline this function into item_wrap(). */
 inline PyObject *bytes_copy(const struct mpq_item *item, const uint8_t *from, size_t length)
 {
-    if (LIKELY(item->segment == NULL))
+    if (LIKELY(item->segment == nullptr))
         return PyBytes_FromStringAndSize((const char *)from, (Py_ssize_t)length);
-    PyObject *bytes = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)length);
+    PyObject *bytes = PyBytes_FromStringAndSize(nullptr, (Py_ssize_t)length);
     if (!bytes)
-        return NULL;
+        return nullptr;
     if (body_copy_out(PyBytes_AsString(bytes), from, length) < 0)
         Py_CLEAR(bytes);
     return bytes;
@@ -51,8 +51,9 @@ PyObject *item_exporter(struct role *role, const struct mpq_item *item)
     const uint8_t *body;
     /* Copy the body instead of mapping it in two cases: the item has no segment because it is
      * empty, or the handle is closing and may unmap its control file at any time. */
-    struct mpq_segment *segment =
-        item->segment && !role->handle->closing ? mpq_item_view(role->consumer, item, &body) : NULL;
+    struct mpq_segment *segment = item->segment && !role->handle->closing
+                                      ? mpq_item_view(role->consumer, item, &body)
+                                      : nullptr;
     return segment ? view_new(role->state, segment, body, item->length)
                    : bytes_copy(item, item->body, item->length);
 }

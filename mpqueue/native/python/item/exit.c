@@ -51,7 +51,7 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
         Py_RETURN_FALSE;
     if (PyTuple_Size(args) > 0 && PyTuple_GetItem(args, 0) != Py_None) {
         PyObject *kind = PyTuple_GetItem(args, 0);
-        PyObject *value = PyTuple_Size(args) > 1 ? PyTuple_GetItem(args, 1) : NULL;
+        PyObject *value = PyTuple_Size(args) > 1 ? PyTuple_GetItem(args, 1) : nullptr;
         role_report_closed(self->role);
         const bool failed = !is_shutdown_since(value, self->signals) ||
                             is_repeated_exit(self->role, self->seq, value);
@@ -91,7 +91,7 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
         (void)item_abandon(self, unfinished == BLOCK_CANCELED ? MPQ_CAUSE_UNKNOWN : MPQ_CAUSE_NONE);
         self->settled = 1;
     } else if (item_ack(self, false) < 0) {
-        return NULL;
+        return nullptr;
     } else if (UNLIKELY(self->blocks != 0)) {
         /* Another thread entered `with item:` during the checks above. Warn, because the item has
          * been acked while that thread's block is still running. */

@@ -27,14 +27,14 @@
 
 void item_unreserve(struct item_object *item)
 {
-    if (!item->settled && role_check(item->role, NULL) == MPQ_OK)
-        (void)!mpq_unreserve(item->role->consumer, item->seq, item->token, NULL);
+    if (!item->settled && role_check(item->role, nullptr) == MPQ_OK)
+        (void)!mpq_unreserve(item->role->consumer, item->seq, item->token, nullptr);
     item->settled = 1;
 }
 
 static bool item_in_flight(const struct item_object *item)
 {
-    return !item->settled && role_check(item->role, NULL) == MPQ_OK &&
+    return !item->settled && role_check(item->role, nullptr) == MPQ_OK &&
            !mpq_consumer_is_closed(item->role->consumer) &&
            mpq_is_in_flight(item->role->consumer, item->seq, item->token);
 }
@@ -58,10 +58,9 @@ void items_inherit_role(struct role *role)
  * instead of delivering the item again. */
 static void item_dropped(struct item_object *item)
 {
-    PyObject *type, *value, *traceback;
-    PyErr_Fetch(&type, &value, &traceback);
+    PyObject *raised = PyErr_GetRaisedException();
     /* Do not warn if the item was dropped because of an exception, such as KeyboardInterrupt. */
-    bool reported = type != NULL;
+    bool reported = raised != nullptr;
     if (item->on_drop && item_in_flight(item)) {
         PyObject *result = PyObject_CallFunction(item->on_drop, "K", (unsigned long long)item->seq);
         if (!result)
@@ -69,15 +68,14 @@ static void item_dropped(struct item_object *item)
         reported |= result == Py_True;
         Py_XDECREF(result);
     }
-    PyErr_NormalizeException(&type, &value, &traceback);
-    const bool failed = item->started && item_in_flight(item) && !is_shutdown(value);
+    const bool failed = item->started && item_in_flight(item) && !is_shutdown(raised);
     if (item_abandon(item, failed ? MPQ_CAUSE_UNKNOWN : MPQ_CAUSE_NONE) && !reported &&
         PyErr_WarnFormat(PyExc_RuntimeWarning, 1,
                          "%s: an item was dropped without ack or nack and will be delivered again; "
                          "use `with item:`, or call item.ack() or item.release()",
                          mpq_path(item->role->handle->queue)) < 0)
         error_report((PyObject *)Py_TYPE((PyObject *)item));
-    PyErr_Restore(type, value, traceback);
+    PyErr_SetRaisedException(raised);
 }
 
 /* ---- construction ---------------------------------------------------------------------------- */
@@ -85,7 +83,7 @@ static void item_dropped(struct item_object *item)
 static PyObject *body_view(struct consumer_object *consumer, const struct mpq_item *item)
 {
     PyObject *exporter = item_exporter(consumer->role, item);
-    PyObject *memory = exporter ? PyMemoryView_FromObject(exporter) : NULL;
+    PyObject *memory = exporter ? PyMemoryView_FromObject(exporter) : nullptr;
     Py_XDECREF(exporter);
     return memory;
 }
@@ -136,8 +134,8 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     if (UNLIKELY(!self)) {
         mpq_segment_release(item->segment);
         if (!peeked)
-            (void)!mpq_nack(role->consumer, item->seq, item->token, NULL);
-        return NULL;
+            (void)!mpq_nack(role->consumer, item->seq, item->token, nullptr);
+        return nullptr;
     }
     role->references++;
     self->role = role;
@@ -149,7 +147,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->attempts = item->attempts;
     self->settled = peeked;
     self->acked = self->ack_refused = self->lost = self->single = 0;
-    self->ext = self->headers = self->on_drop = self->outputs = self->read_id = NULL;
+    self->ext = self->headers = self->on_drop = self->outputs = self->read_id = nullptr;
     self->rejected = self->started = self->refusals = self->uses_role = 0;
     self->blocks = 0;
     self->entered = (struct block_events){.interrupts = interrupts_count(), .puts = puts_started};
@@ -163,10 +161,10 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     else
         self->body = consumer->views && !peeked ? body_view(consumer, item)
                                                 : bytes_copy(item, item->body, item->length);
-    bool intact = self->body != NULL;
+    bool intact = self->body != nullptr;
     if (UNLIKELY(item->ext_length) && intact) {
         self->ext = bytes_copy(item, item->ext, item->ext_length);
-        intact = self->ext != NULL;
+        intact = self->ext != nullptr;
     }
     if (item->segment && intact)
         intact = item_intact(role, item, 1);
@@ -175,11 +173,11 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
         return (PyObject *)self;
     /* The item could not be delivered, so nack it. The attempt is counted, because an item that is
      * too large to copy would otherwise be retried forever. */
-    if (!peeked && role_check(role, NULL) == MPQ_OK)
-        (void)!mpq_nack(role->consumer, item->seq, item->token, NULL);
+    if (!peeked && role_check(role, nullptr) == MPQ_OK)
+        (void)!mpq_nack(role->consumer, item->seq, item->token, nullptr);
     self->settled = 1;
     Py_DECREF(self);
-    return NULL;
+    return nullptr;
 }
 
 static void item_dealloc(PyObject *object)
@@ -188,7 +186,7 @@ static void item_dealloc(PyObject *object)
     struct item_object *self = (struct item_object *)object;
     struct state *state = self->role->state;
     item_unlink(self);
-    if (UNLIKELY(self->read_id != NULL))
+    if (UNLIKELY(self->read_id != nullptr))
         retry_read_forget(self);
     if (!self->settled) {
         self->role->users += !self->uses_role;
@@ -229,19 +227,19 @@ static mpq_status unreserve(struct item_object *self, uint64_t delay_ns, uint64_
 
 static PyObject *item_release(PyObject *object, PyObject *args, PyObject *kwargs)
 {
-    static char *names[] = {"delay", NULL};
+    static char *names[] = {"delay", nullptr};
     struct item_object *self = (struct item_object *)object;
     struct mpq_error error;
-    PyObject *delay = NULL;
+    PyObject *delay = nullptr;
     uint64_t delay_ns;
     self->rejected = 1;
     if (!PyArg_ParseTupleAndKeywords(args, kwargs, "|O:release", names, &delay) ||
         delay_parse(delay, 0, &delay_ns) < 0)
-        return NULL;
+        return nullptr;
     uint64_t loop_seq = 0;
     const mpq_status status = unreserve(self, delay_ns, &loop_seq, &error);
     if (status != MPQ_OK)
-        return item_settle_failed(self, status, &error) < 0 ? NULL : Py_NewRef(Py_None);
+        return item_settle_failed(self, status, &error) < 0 ? nullptr : Py_NewRef(Py_None);
     self->settled = 1;
     if (loop_seq != 0) {
         if (self->role->loop_seq != loop_seq) {
@@ -260,12 +258,12 @@ static PyObject *item_release(PyObject *object, PyObject *args, PyObject *kwargs
 static PyObject *item_method_unreserve(PyObject *object, PyObject *args)
 {
     struct item_object *self = (struct item_object *)object;
-    PyObject *delay = NULL;
+    PyObject *delay = nullptr;
     uint64_t delay_ns;
     if (!PyArg_ParseTuple(args, "|O:_unreserve", &delay) || delay_parse(delay, 0, &delay_ns) < 0)
-        return NULL;
+        return nullptr;
     if (!self->settled)
-        (void)!unreserve(self, delay_ns, NULL, NULL);
+        (void)!unreserve(self, delay_ns, nullptr, nullptr);
     self->settled = 1;
     Py_RETURN_NONE;
 }
@@ -273,7 +271,7 @@ static PyObject *item_method_unreserve(PyObject *object, PyObject *args)
 static PyObject *item_set_prefetched(PyObject *object, PyObject *flag)
 {
     struct item_object *self = (struct item_object *)object;
-    if (role_check(self->role, NULL) == MPQ_OK)
+    if (role_check(self->role, nullptr) == MPQ_OK)
         mpq_set_prefetched(self->role->consumer, self->seq, self->token, flag == Py_True);
     Py_RETURN_NONE;
 }
@@ -297,7 +295,7 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     if (!self->settled)
         role_report_closed(self->role);
     if (block_throttle_retry(self->role, self->seq, self->acked, &self->refusals) < 0)
-        return NULL;
+        return nullptr;
     struct mpq_error error = {.pid = -1};
     (void)snprintf(error.message, sizeof error.message,
                    "%s: cannot enter item %llu because it is %s; use `with item:` once, on an item "
@@ -313,10 +311,10 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 
 static PyObject *item_array(PyObject *object, PyObject *args, PyObject *kwargs)
 {
-    static char *names[] = {"dtype", NULL};
+    static char *names[] = {"dtype", nullptr};
     PyObject *dtype = Py_None;
     if (!PyArg_ParseTupleAndKeywords(args, kwargs, "|O:array", names, &dtype))
-        return NULL;
+        return nullptr;
     return function_call("mpqueue._core.arrays", "of_item", "(OO)", object, dtype);
 }
 
@@ -374,11 +372,11 @@ static PyObject *without_id(PyObject *item, PyObject *stored)
     char *key;
     Py_ssize_t length, size;
     if (PyBytes_AsStringAndSize(stored, &key, &length) < 0)
-        return NULL;
+        return nullptr;
     if (length <= 32 || key[32] != ':')
         return Py_NewRef(stored);
-    PyObject *id = item_get_id(item, NULL), *result = NULL;
-    const char *text = id ? PyUnicode_AsUTF8AndSize(id, &size) : NULL;
+    PyObject *id = item_get_id(item, nullptr), *result = nullptr;
+    const char *text = id ? PyUnicode_AsUTF8AndSize(id, &size) : nullptr;
     /* The key's prefix is the part before its first NUL byte. If `mpqueue import` generated the
      * key, the prefix is the item's ID, optionally followed by "@" and more text, such as the time
      * of the put and a checksum of the content. */
@@ -469,14 +467,14 @@ static int item_set_rejected(PyObject *object, PyObject *value, void *Py_UNUSED(
 static PyObject *item_get_extension(PyObject *object, void *Py_UNUSED(closure))
 {
     PyObject *ext = ((struct item_object *)object)->ext;
-    return ext ? Py_NewRef(ext) : PyBytes_FromStringAndSize(NULL, 0);
+    return ext ? Py_NewRef(ext) : PyBytes_FromStringAndSize(nullptr, 0);
 }
 
 static PyObject *item_get_settled(PyObject *object, void *Py_UNUSED(closure))
 {
     struct item_object *self = (struct item_object *)object;
     /* Ask the core, because rewind() or a redelivery ends a delivery without setting `settled`. */
-    if (!self->settled && role_check(self->role, NULL) == MPQ_OK)
+    if (!self->settled && role_check(self->role, nullptr) == MPQ_OK)
         return PyBool_FromLong(!mpq_is_in_flight(self->role->consumer, self->seq, self->token));
     return PyBool_FromLong(self->settled || self->role->auto_closed);
 }
@@ -492,7 +490,8 @@ int typed_decode(struct typed_object *typed)
     item_start(&typed->item, false);
     PyObject *decoder = Py_NewRef(typed->decode), *decode = PyTuple_GetItem(decoder, 0);
     PyObject *value =
-        decode ? UNLOCKED(PyObject_CallFunctionObjArgs(decode, typed->item.body, NULL)) : NULL;
+        decode ? UNLOCKED(PyObject_CallFunctionObjArgs(decode, typed->item.body, nullptr))
+               : nullptr;
     if (!value && PyErr_ExceptionMatches(PyExc_Exception))
         error_raise_decode(decoder, (PyObject *)typed);
     Py_DECREF(decoder);
@@ -508,7 +507,7 @@ int typed_decode(struct typed_object *typed)
 static PyObject *typed_get_value(PyObject *object, void *Py_UNUSED(closure))
 {
     struct typed_object *typed = (struct typed_object *)object;
-    return typed_decode(typed) < 0 ? NULL : Py_NewRef(typed->value);
+    return typed_decode(typed) < 0 ? nullptr : Py_NewRef(typed->value);
 }
 
 static int typed_traverse(PyObject *object, visitproc visit, void *arg)
@@ -667,67 +666,68 @@ static PyMethodDef item_methods[] = {
     {"_refund_attempt", item_refund_attempt, METH_NOARGS,
      "_refund_attempt($self, /)\n--\n\n"
      "Undo _count_attempt(). The item stays in flight."},
-    {"__enter__", item_enter_settling, METH_NOARGS, NULL},
-    {"__exit__", item_exit_settling, METH_VARARGS, NULL},
-    {"__reduce__", item_reduce, METH_NOARGS, NULL},
+    {"__enter__", item_enter_settling, METH_NOARGS, nullptr},
+    {"__exit__", item_exit_settling, METH_VARARGS, nullptr},
+    {"__reduce__", item_reduce, METH_NOARGS, nullptr},
     {"__class_getitem__", Py_GenericAlias, METH_O | METH_CLASS, "Item[T], for type checkers."},
-    {NULL, NULL, 0, NULL},
+    {},
 };
 
 static PyMemberDef item_members[] = {
-    {"seq", T_ULONGLONG, offsetof(struct item_object, seq), READONLY,
+    {"seq", Py_T_ULONGLONG, offsetof(struct item_object, seq), Py_READONLY,
      "The item's sequence number. It changes if requeue() or compaction moves the item."},
-    {"_epoch", T_ULONGLONG, offsetof(struct item_object, epoch), READONLY,
+    {"_epoch", Py_T_ULONGLONG, offsetof(struct item_object, epoch), Py_READONLY,
      "The epoch in which the item's current frame was written."},
-    {"attempts", T_UINT, offsetof(struct item_object, attempts), READONLY,
+    {"attempts", Py_T_UINT, offsetof(struct item_object, attempts), Py_READONLY,
      "The number of delivery attempts, including this one. Peeks and releases do not count."},
-    {"_on_drop", T_OBJECT_EX, offsetof(struct item_object, on_drop), 0,
+    {"_on_drop", Py_T_OBJECT_EX, offsetof(struct item_object, on_drop), 0,
      "A callback that receives the seq if the item is deallocated while in flight. The\n"
      "callback must not refer to the item, because that cycle would never be collected."},
-    {"_stored_body", T_OBJECT_EX, offsetof(struct item_object, body), READONLY, "See otel.py."},
-    {"_blocks", T_UINT, offsetof(struct item_object, blocks), 0, "The depth of `with` blocks."},
-    {"_puts_started", T_ULONGLONG, offsetof(struct item_object, entered.puts), READONLY,
+    {"_stored_body", Py_T_OBJECT_EX, offsetof(struct item_object, body), Py_READONLY,
+     "See otel.py."},
+    {"_blocks", Py_T_UINT, offsetof(struct item_object, blocks), 0, "The depth of `with` blocks."},
+    {"_puts_started", Py_T_ULONGLONG, offsetof(struct item_object, entered.puts), Py_READONLY,
      "The value of puts_started() when the processing of the item began."},
-    {"_signals", T_UINT, offsetof(struct item_object, signals), READONLY,
+    {"_signals", Py_T_UINT, offsetof(struct item_object, signals), Py_READONLY,
      "The value of signals_handled() at the delivery."},
-    {"_acked", T_BOOL, offsetof(struct item_object, acked), READONLY, "Whether an ack succeeded."},
-    {"_outputs", T_OBJECT_EX, offsetof(struct item_object, outputs), 0, "See mpqueue.pipeline."},
-    {NULL, 0, 0, 0, NULL},
+    {"_acked", Py_T_BOOL, offsetof(struct item_object, acked), Py_READONLY,
+     "Whether an ack succeeded."},
+    {"_outputs", Py_T_OBJECT_EX, offsetof(struct item_object, outputs), 0, "See mpqueue.pipeline."},
+    {},
 };
 
 static PyGetSetDef item_attributes[] = {
-    {"body", item_get_body, NULL,
-     "The stored bytes, or a read-only memoryview of them if the consumer has `views=True`.", NULL},
-    {"value", item_get_body, NULL,
+    {"body", item_get_body, nullptr,
+     "The stored bytes, or a read-only memoryview if the consumer has `views=True`.", nullptr},
+    {"value", item_get_body, nullptr,
      "The value that was put.\n\n"
      "Without a codec, this is the same as `body`. With a codec, the body is decoded on\n"
      "first access, which can raise `CodecError`.",
-     NULL},
-    {"id", item_get_id, NULL,
+     nullptr},
+    {"id", item_get_id, nullptr,
      "A unique string that stays the same when the item is redelivered or moved.\n\n"
      "Its format is ``uuid:epoch:seq``.",
-     NULL},
-    {"enqueued_at", item_get_enqueued_at, NULL,
+     nullptr},
+    {"enqueued_at", item_get_enqueued_at, nullptr,
      "The time of the original put, in seconds since the Unix epoch.\n\n"
      "During a burst of puts it can be early by tens of microseconds.",
-     NULL},
-    {"key", item_get_key, NULL, "The item's deduplication key as bytes, or None if it has no key.",
-     NULL},
-    {"headers", item_get_headers, NULL,
-     "A dict of the item's headers. Changes apply to this object, not to the stored item.", NULL},
-    {"_stored_headers", item_get_stored_headers, NULL, "The headers as they were put.", NULL},
+     nullptr},
+    {"key", item_get_key, nullptr,
+     "The item's deduplication key as bytes, or None if it has no key.", nullptr},
+    {"headers", item_get_headers, nullptr,
+     "A dict of the item's headers. Changing it does not change the stored item.", nullptr},
+    {"_stored_headers", item_get_stored_headers, nullptr, "The headers as they were put.", nullptr},
     {"_rejected", item_get_rejected, item_set_rejected,
-     "Whether the item is unacked and a nack, release, requeue or dead-letter was tried.", NULL},
-    {"_ack_refused", item_get_ack_refused, item_set_ack_refused, "See mpqueue.inbox.", NULL},
-    {"_lost", item_get_lost, NULL, "Whether lease expiry has ended this delivery.", NULL},
-    {"_codec_name", item_get_codec_name, NULL, "The codec name of the item's queue.", NULL},
-    {"_extension", item_get_extension, NULL, "The encoded extension entries of the item's frame.",
-     NULL},
-    {"settled", item_get_settled, NULL,
+     "Whether the item is unacked and a nack, release, requeue or dead-letter was tried.", nullptr},
+    {"_ack_refused", item_get_ack_refused, item_set_ack_refused, "See mpqueue.inbox.", nullptr},
+    {"_lost", item_get_lost, nullptr, "Whether lease expiry has ended this delivery.", nullptr},
+    {"_codec_name", item_get_codec_name, nullptr, "The codec name of the item's queue.", nullptr},
+    {"_extension", item_get_extension, nullptr, "The frame's encoded extension.", nullptr},
+    {"settled", item_get_settled, nullptr,
      "Whether this delivery has ended, for example by an ack, a nack or a redelivery.\n\n"
      "This is always true for a peeked item. Closing the consumer does not make it true.",
-     NULL},
-    {NULL, NULL, NULL, NULL, NULL},
+     nullptr},
+    {},
 };
 
 static PyType_Slot item_slots[] = {
@@ -766,7 +766,7 @@ static PyType_Slot item_slots[] = {
     {Py_tp_methods, item_methods},
     {Py_tp_members, item_members},
     {Py_tp_getset, item_attributes},
-    {0, NULL},
+    {},
 };
 
 PyType_Spec item_spec = {
@@ -777,9 +777,9 @@ PyType_Spec item_spec = {
 };
 
 static PyGetSetDef typed_attributes[] = {
-    {"value", typed_get_value, NULL,
-     "The body, decoded on first access and cached. Raises `CodecError` if decoding fails.", NULL},
-    {NULL, NULL, NULL, NULL, NULL},
+    {"value", typed_get_value, nullptr,
+     "The body, decoded on first use and cached. Raises `CodecError` if decoding fails.", nullptr},
+    {},
 };
 
 static PyType_Slot typed_slots[] = {
@@ -788,7 +788,7 @@ static PyType_Slot typed_slots[] = {
     {Py_tp_traverse, typed_traverse},
     {Py_tp_clear, typed_clear},
     {Py_tp_getset, typed_attributes},
-    {0, NULL},
+    {},
 };
 
 PyType_Spec typed_item_spec = {

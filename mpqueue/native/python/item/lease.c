@@ -16,7 +16,7 @@
 void pause_busy_loop(void)
 {
     PyThreadState *thread = PyEval_SaveThread();
-    (void)nanosleep(&(struct timespec){.tv_nsec = BUSY_LOOP_PAUSE_NS}, NULL);
+    (void)nanosleep(&(struct timespec){.tv_nsec = BUSY_LOOP_PAUSE_NS}, nullptr);
     PyEval_RestoreThread(thread);
 }
 
@@ -30,7 +30,7 @@ PyObject *item_extend_lease(PyObject *object, PyObject *seconds)
         if (PyErr_ExceptionMatches(PyExc_ValueError))
             PyErr_Format(PyExc_ValueError, "extend_lease() takes a number of seconds >= 0, not %R",
                          seconds);
-        return NULL;
+        return nullptr;
     }
     struct mpq_error error;
     mpq_status status = role_check(item->role, &error);
@@ -51,10 +51,10 @@ PyObject *item_extend_lease(PyObject *object, PyObject *seconds)
 
 void item_report(struct role *role, const char *name, uint64_t seq)
 {
-    if (role_check(role, NULL) == MPQ_CLOSED)
+    if (role_check(role, nullptr) == MPQ_CLOSED)
         return;
     PyObject *path = PyUnicode_DecodeFSDefault(mpq_path(role->handle->queue));
-    PyObject *module = path ? PyImport_ImportModule("mpqueue._checks.blame") : NULL;
+    PyObject *module = path ? PyImport_ImportModule("mpqueue._checks.blame") : nullptr;
     if (module)
         Py_XDECREF(UNLOCKED(PyObject_CallMethod(module, name, "OK", path,
                                                 (unsigned long long)seq)));
@@ -66,10 +66,10 @@ void item_report(struct role *role, const char *name, uint64_t seq)
 void redelivery_report(struct role *role)
 {
     const uint64_t suspect =
-        role_check(role, NULL) == MPQ_OK ? mpq_take_suspect(role->consumer) : 0;
+        role_check(role, nullptr) == MPQ_OK ? mpq_take_suspect(role->consumer) : 0;
     if (suspect != 0)
         item_report(role, "report_suspect", suspect);
-    if (role_check(role, NULL) != MPQ_OK || !mpq_grants_leases(role->consumer))
+    if (role_check(role, nullptr) != MPQ_OK || !mpq_grants_leases(role->consumer))
         return;
     const uint64_t seq = mpq_take_expiry(role->consumer);
     if (seq != 0)
@@ -78,7 +78,7 @@ void redelivery_report(struct role *role)
 
 bool item_is_lost(struct item_object *item)
 {
-    if (!item->settled && !item->lost && role_check(item->role, NULL) != MPQ_CLOSED)
+    if (!item->settled && !item->lost && role_check(item->role, nullptr) != MPQ_CLOSED)
         item->lost = mpq_lease_is_lost(item->role->consumer, item->seq, item->token);
     return item->lost;
 }

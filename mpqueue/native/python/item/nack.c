@@ -21,24 +21,24 @@ static const char *reason_encode(const struct role *role, PyObject *object, PyOb
 {
     if (!PyUnicode_Check(object)) {
         PyErr_Format(PyExc_TypeError, "reason must be a str, not %R", (PyObject *)Py_TYPE(object));
-        return NULL;
+        return nullptr;
     }
     PyObject *cipher = role->handle->cipher;
     PyObject *text =
         cipher ? PyObject_CallMethod(cipher, "encrypt_reason", "O", object) : Py_NewRef(object);
-    *kept = text ? PyUnicode_AsEncodedString(text, "utf-8", "backslashreplace") : NULL;
+    *kept = text ? PyUnicode_AsEncodedString(text, "utf-8", "backslashreplace") : nullptr;
     Py_XDECREF(text);
     if (!*kept)
-        return NULL;
+        return nullptr;
     *length = PyBytes_Size(*kept);
     return PyBytes_AsString(*kept);
 }
 
 static void record_reason(struct item_object *item, const char *text, Py_ssize_t length)
 {
-    if (role_check(item->role, NULL) == MPQ_OK)
+    if (role_check(item->role, nullptr) == MPQ_OK)
         (void)!mpq_record_failure(item->role->consumer, item->seq, item->token, text,
-                                  (size_t)length, NULL);
+                                  (size_t)length, nullptr);
 }
 
 /* Returns true if an exception's message may be stored as a failure reason. The message can contain
@@ -51,13 +51,12 @@ static bool may_quote(const struct role *role)
 
 PyObject *failure_text(const struct role *role, PyObject *type, PyObject *value)
 {
-    if (role_check(role, NULL) != MPQ_OK || !mpq_records_failures(role->consumer))
-        return NULL;
-    PyObject *old_type, *old_value, *old_traceback, *kept = NULL;
-    PyErr_Fetch(&old_type, &old_value, &old_traceback);
+    if (role_check(role, nullptr) != MPQ_OK || !mpq_records_failures(role->consumer))
+        return nullptr;
+    PyObject *raised = PyErr_GetRaisedException(), *kept = nullptr;
     PyObject *name = PyObject_GetAttrString(type, "__name__");
     const bool quote = name && value && may_quote(role);
-    PyObject *text = quote ? PyUnicode_FromFormat("%S: %S", name, value) : NULL;
+    PyObject *text = quote ? PyUnicode_FromFormat("%S: %S", name, value) : nullptr;
     if (!text && name && (error_ignore(), true)) /* the exception's __str__ may have raised */
         text = Py_NewRef(name);
     Py_ssize_t length;
@@ -66,7 +65,7 @@ PyObject *failure_text(const struct role *role, PyObject *type, PyObject *value)
     Py_XDECREF(text);
     Py_XDECREF(name);
     error_ignore();
-    PyErr_Restore(old_type, old_value, old_traceback);
+    PyErr_SetRaisedException(raised);
     return kept;
 }
 
@@ -80,15 +79,15 @@ void item_record_failure(struct item_object *item, PyObject *type, PyObject *val
 
 void item_dead_letter_if_exhausted(struct item_object *item)
 {
-    if (role_check(item->role, NULL) != MPQ_OK || !mpq_records_failures(item->role->consumer))
+    if (role_check(item->role, nullptr) != MPQ_OK || !mpq_records_failures(item->role->consumer))
         return;
-    struct mpq_item_in in = {0};
+    struct mpq_item_in in = {};
     if (item->ext) {
         in.ext = (const uint8_t *)PyBytes_AsString(item->ext);
         in.ext_length = (uint16_t)PyBytes_Size(item->ext);
     }
     PyThreadState *thread = PyEval_SaveThread();
-    mpq_dead_letter_if_exhausted(item->role->consumer, item->seq, item->ext ? &in : NULL);
+    mpq_dead_letter_if_exhausted(item->role->consumer, item->seq, item->ext ? &in : nullptr);
     PyEval_RestoreThread(thread);
 }
 
@@ -122,18 +121,18 @@ PyObject *nack_with_reason(struct item_object *item, PyObject *delay, PyObject *
 {
     uint64_t delay_ns;
     if (delay_parse(delay, DELAY_FROM_BACKOFF, &delay_ns) < 0)
-        return NULL;
+        return nullptr;
     if (reason && reason != Py_None) {
         PyObject *kept;
         Py_ssize_t length;
         const char *text = reason_encode(item->role, reason, &kept, &length);
         if (!text)
-            return NULL;
+            return nullptr;
         record_reason(item, text, length);
         Py_DECREF(kept);
     }
     if (item_nack(item, delay_ns) < 0)
-        return NULL;
+        return nullptr;
     Py_RETURN_NONE;
 }
 
@@ -144,7 +143,7 @@ PyObject *item_method_nack(PyObject *object, PyObject *const *args, Py_ssize_t n
     PyObject *given[ARGUMENTS_MAX];
     self->rejected = 1;
     if (arguments_parse(self->role->state, SIGNATURE_ITEM_NACK, args, nargs, kwnames, given) < 0)
-        return NULL;
+        return nullptr;
     return nack_with_reason(self, given[0], given[1]);
 }
 
@@ -152,15 +151,15 @@ PyObject *item_method_dead_letter(PyObject *object, PyObject *const *args, Py_ss
                                   PyObject *kwnames)
 {
     struct item_object *self = (struct item_object *)object;
-    PyObject *given[ARGUMENTS_MAX], *kept = NULL;
+    PyObject *given[ARGUMENTS_MAX], *kept = nullptr;
     const char *reason = "rejected";
     Py_ssize_t length = (Py_ssize_t)strlen(reason);
     self->rejected = 1;
     if (arguments_parse(self->role->state, SIGNATURE_ITEM_DEAD_LETTER, args, nargs, kwnames,
                         given) < 0)
-        return NULL;
+        return nullptr;
     if (given[0] && !(reason = reason_encode(self->role, given[0], &kept, &length)))
-        return NULL;
+        return nullptr;
     struct mpq_error error;
     mpq_status status = role_check(self->role, &error);
     if (status == MPQ_OK) {
@@ -173,12 +172,12 @@ PyObject *item_method_dead_letter(PyObject *object, PyObject *const *args, Py_ss
     if (status == MPQ_OK || status == MPQ_CORRUPT)
         self->settled = 1;
     if (status != MPQ_OK && item_settle_failed(self, status, &error) < 0)
-        return NULL;
+        return nullptr;
     Py_RETURN_NONE;
 }
 
 bool item_abandon(struct item_object *item, enum mpq_nack_cause cause)
 {
-    return role_check(item->role, NULL) == MPQ_OK &&
-           mpq_abandon(item->role->consumer, item->seq, item->token, cause, NULL) == MPQ_OK;
+    return role_check(item->role, nullptr) == MPQ_OK &&
+           mpq_abandon(item->role->consumer, item->seq, item->token, cause, nullptr) == MPQ_OK;
 }

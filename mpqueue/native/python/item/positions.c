@@ -12,9 +12,10 @@
  * mask [True, False] would silently select items 1 and 0. */
 static int is_boolean(PyObject *object)
 {
-    if (PyLong_Check(object) || !PyObject_HasAttrString(object, "item"))
-        return PyBool_Check(object);
-    PyObject *value = PyObject_CallMethod(object, "item", NULL);
+    const int has_item = PyLong_Check(object) ? 0 : PyObject_HasAttrStringWithError(object, "item");
+    if (has_item <= 0)
+        return has_item < 0 ? -1 : PyBool_Check(object);
+    PyObject *value = PyObject_CallMethod(object, "item", nullptr);
     const int result = value ? PyBool_Check(value) : -1;
     Py_XDECREF(value);
     return result;
@@ -73,10 +74,10 @@ static bool is_integer_mask(size_t length, const Py_ssize_t *values, size_t coun
 Py_ssize_t *positions_of(size_t length, PyObject *which, Py_ssize_t *count)
 {
     Py_ssize_t start = 0, stop = 1, step = 1;
-    PyObject *many = NULL;
+    PyObject *many = nullptr;
     if (PySlice_Check(which)) {
         if (PySlice_Unpack(which, &start, &stop, &step) < 0)
-            return NULL;
+            return nullptr;
         *count = PySlice_AdjustIndices((Py_ssize_t)length, &start, &stop, step);
     } else if (PyIndex_Check(which) && !PySequence_Check(which)) {
         many = PyTuple_Pack(1, which);
@@ -84,7 +85,7 @@ Py_ssize_t *positions_of(size_t length, PyObject *which, Py_ssize_t *count)
         many = PySequence_Tuple(which);
     }
     if (!PySlice_Check(which) && !many)
-        return NULL;
+        return nullptr;
     if (many)
         *count = PyTuple_Size(many);
     Py_ssize_t *found = PyMem_Malloc((size_t)*count * sizeof *found);
@@ -94,7 +95,7 @@ Py_ssize_t *positions_of(size_t length, PyObject *which, Py_ssize_t *count)
         found[i] = start + i * step;
         if (many && index_of(length, PyTuple_GetItem(many, i), &found[i]) < 0) {
             PyMem_Free(found);
-            found = NULL;
+            found = nullptr;
         }
     }
     Py_XDECREF(many);
@@ -103,7 +104,7 @@ Py_ssize_t *positions_of(size_t length, PyObject *which, Py_ssize_t *count)
                         "expected positions, not a mask of zeros and ones; convert a mask with "
                         "numpy.flatnonzero(), or remove repeated positions");
         PyMem_Free(found);
-        return NULL;
+        return nullptr;
     }
     return found;
 }

@@ -22,10 +22,10 @@ void items_refund(struct handle *handle)
     /* Leave each Item's `settled` flag unset, so that a later ack raises ConsumerGone. The loop
      * must not run Python code, which could free `item`. */
     for (struct item_object *item = handle->items; item; item = item->next) {
-        if (item->settled || role_check(item->role, NULL) != MPQ_OK)
+        if (item->settled || role_check(item->role, nullptr) != MPQ_OK)
             continue;
         if (all || !item->started || (failed && is_canceled_by_signal(error, item->signals)))
-            (void)!mpq_unreserve(item->role->consumer, item->seq, item->token, NULL);
+            (void)!mpq_unreserve(item->role->consumer, item->seq, item->token, nullptr);
         else if (failed)
             mpq_consumer_set_failed(item->role->consumer);
     }

@@ -39,7 +39,7 @@ struct reserved_object *reserved_new(struct consumer_object *consumer, PyObject 
 {
     if (!PyType_IsSubtype((PyTypeObject *)type, consumer->state->reserved_type)) {
         PyErr_SetString(PyExc_TypeError, "type must be a subclass of Reserved");
-        return NULL;
+        return nullptr;
     }
     allocfunc allocate = (allocfunc)PyType_GetSlot((PyTypeObject *)type, Py_tp_alloc);
     struct reserved_object *self = (struct reserved_object *)allocate((PyTypeObject *)type, 0);
@@ -72,7 +72,7 @@ static int entries_grow(struct reserved_object *self, size_t count)
 
 int reserved_begin(struct reserved_object *self, size_t bytes)
 {
-    self->data = PyByteArray_FromStringAndSize(NULL, (Py_ssize_t)bytes);
+    self->data = PyByteArray_FromStringAndSize(nullptr, (Py_ssize_t)bytes);
     return self->data ? entries_grow(self, 1) : -1;
 }
 
@@ -124,9 +124,9 @@ int reserved_add(struct reserved_object *self, struct mpq_item *items, uint32_t 
                 .seq = items[i].seq, .token = items[i].token, .end = self->used};
         } else if (added < 0) {
             /* Count an attempt only for the item that could not be copied. */
-            if (role_check(self->role, NULL) == MPQ_OK)
+            if (role_check(self->role, nullptr) == MPQ_OK)
                 (void)!(result < 0 ? mpq_unreserve : mpq_nack)(self->role->consumer, items[i].seq,
-                                                               items[i].token, NULL);
+                                                               items[i].token, nullptr);
             result = -1;
         }
     }
@@ -164,7 +164,7 @@ struct settling {
 
 static bool is_lost(const struct reserved_object *self, size_t index)
 {
-    return !self->settled && role_check(self->role, NULL) != MPQ_CLOSED &&
+    return !self->settled && role_check(self->role, nullptr) != MPQ_CLOSED &&
            mpq_lease_is_lost(self->role->consumer, seq_of(self, index), token_of(self, index));
 }
 
@@ -229,12 +229,12 @@ static void settle_all(struct reserved_object *self, struct settling *settling)
 static void dead_letter_exhausted(struct reserved_object *self, const Py_ssize_t *positions,
                                   size_t count)
 {
-    if (role_check(self->role, NULL) != MPQ_OK || !mpq_records_failures(self->role->consumer))
+    if (role_check(self->role, nullptr) != MPQ_OK || !mpq_records_failures(self->role->consumer))
         return;
     PyThreadState *thread = PyEval_SaveThread();
     for (size_t i = 0; i < count; i++)
         mpq_dead_letter_if_exhausted(self->role->consumer,
-                                     seq_of(self, positions ? (size_t)positions[i] : i), NULL);
+                                     seq_of(self, positions ? (size_t)positions[i] : i), nullptr);
     PyEval_RestoreThread(thread);
 }
 
@@ -249,7 +249,7 @@ static int done_allocate(struct reserved_object *self)
 static size_t count_in_flight(const struct reserved_object *self, bool any)
 {
     size_t held = 0;
-    if (self->settled || role_check(self->role, NULL) != MPQ_OK)
+    if (self->settled || role_check(self->role, nullptr) != MPQ_OK)
         return 0;
     for (size_t i = 0; i < self->count && !(any && held); i++)
         if (!self->done || !self->done[i])
@@ -290,7 +290,7 @@ static int settle(struct reserved_object *self, PyObject *which, enum outcome ou
 {
     struct settling settling = {.outcome = outcome, .status = MPQ_OK, .count = 0};
     const bool whole = !which || which == Py_None;
-    Py_ssize_t count = 0, *positions = whole ? NULL : positions_of(self->count, which, &count);
+    Py_ssize_t count = 0, *positions = whole ? nullptr : positions_of(self->count, which, &count);
     if (!whole && (!positions || done_allocate(self) < 0)) {
         self->rejected |= outcome != OUTCOME_ACK;
         PyMem_Free(positions);
@@ -341,7 +341,7 @@ static int settle(struct reserved_object *self, PyObject *which, enum outcome ou
 static void nack_remaining(struct reserved_object *self, enum outcome outcome)
 {
     struct settling settling = {.outcome = outcome, .status = MPQ_OK, .count = 0};
-    if (role_check(self->role, NULL) == MPQ_OK) {
+    if (role_check(self->role, nullptr) == MPQ_OK) {
         settle_all(self, &settling);
         if (settling.count)
             settle_gathered(self, &settling);
@@ -395,16 +395,14 @@ static void reserved_dealloc(PyObject *object)
         self->next->link = self->link;
     const size_t dropped = count_in_flight(self, false);
     if (dropped) {
-        PyObject *kind, *value, *traceback;
-        PyErr_Fetch(&kind, &value, &traceback);
-        PyErr_NormalizeException(&kind, &value, &traceback);
-        nack_remaining(self, is_shutdown(value) ? OUTCOME_RELEASE : OUTCOME_ABANDON);
+        PyObject *raised = PyErr_GetRaisedException();
+        nack_remaining(self, is_shutdown(raised) ? OUTCOME_RELEASE : OUTCOME_ABANDON);
         if (PyErr_WarnFormat(PyExc_RuntimeWarning, 1,
                              "%zu reserved items of %s were dropped without ack or nack and will "
                              "be delivered again; use a `with` block, or call ack() or nack()",
                              dropped, mpq_path(self->role->handle->queue)) < 0)
             error_report((PyObject *)Py_TYPE(object));
-        PyErr_Restore(kind, value, traceback);
+        PyErr_SetRaisedException(raised);
     }
     PyMem_Free(self->entries);
     PyMem_Free(self->done);
@@ -419,34 +417,34 @@ static void reserved_dealloc(PyObject *object)
 
 static PyObject *reserved_ack(PyObject *object, PyObject *args, PyObject *kwargs)
 {
-    static char *names[] = {"positions", "durable", NULL};
-    PyObject *which = NULL;
+    static char *names[] = {"positions", "durable", nullptr};
+    PyObject *which = nullptr;
     int durable = 0;
     if (positions_lack_keyword("ack", args) ||
         !PyArg_ParseTupleAndKeywords(args, kwargs, "|$Op:ack", names, &which, &durable))
-        return NULL;
+        return nullptr;
     if (which == Py_None)
         return PyErr_Format(
             PyExc_TypeError,
             "ack() expected positions, not None; omit the argument to ack all items");
-    if (settle((struct reserved_object *)object, which == Py_Ellipsis ? NULL : which, OUTCOME_ACK,
-               durable != 0) < 0)
-        return NULL;
+    if (settle((struct reserved_object *)object, which == Py_Ellipsis ? nullptr : which,
+               OUTCOME_ACK, durable != 0) < 0)
+        return nullptr;
     Py_RETURN_NONE;
 }
 
 static PyObject *reserved_nack(PyObject *object, PyObject *args, PyObject *kwargs)
 {
-    static char *names[] = {"positions", NULL};
+    static char *names[] = {"positions", nullptr};
     struct reserved_object *self = (struct reserved_object *)object;
-    PyObject *which = NULL;
+    PyObject *which = nullptr;
     if (positions_lack_keyword("nack", args) ||
         !PyArg_ParseTupleAndKeywords(args, kwargs, "|$O:nack", names, &which)) {
         self->rejected = 1;
-        return NULL;
+        return nullptr;
     }
     if (settle(self, which, OUTCOME_NACK, false) < 0)
-        return NULL;
+        return nullptr;
     Py_RETURN_NONE;
 }
 
@@ -459,9 +457,9 @@ static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
         role_report_closed(self->role);
     if (is_stale(self) &&
         block_throttle_retry(self->role, seq_of(self, 0), false, &self->refusals) < 0)
-        return NULL;
+        return nullptr;
     if (refuse_settled(self, "enter"))
-        return NULL;
+        return nullptr;
     /* Read the event counters before calling block_entry_check(). That function may find a database
      * transaction that must be committed before the ack, and counts it in `puts_started`. At its
      * end, the block looks for such a transaction only if `puts_started` has grown since this
@@ -494,7 +492,7 @@ static bool has_unread_item(const struct reserved_object *self)
 static void raise_unread(const struct reserved_object *self)
 {
     PyObject *module = PyImport_ImportModule("mpqueue.exceptions");
-    PyObject *kind = module ? PyObject_GetAttrString(module, "UnsettledItem") : NULL;
+    PyObject *kind = module ? PyObject_GetAttrString(module, "UnsettledItem") : nullptr;
     if (kind)
         PyErr_Format(kind,
                      "%s: the loop over a batch ended after %zu of its %zu items, so the `with` "
@@ -511,7 +509,7 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
 {
     struct reserved_object *self = (struct reserved_object *)object;
     if (PyTuple_Size(args) > 0 && PyTuple_GetItem(args, 0) != Py_None) {
-        PyObject *value = PyTuple_Size(args) > 1 ? PyTuple_GetItem(args, 1) : NULL;
+        PyObject *value = PyTuple_Size(args) > 1 ? PyTuple_GetItem(args, 1) : nullptr;
         const bool repeated =
             !self->settled && self->count && is_repeated_exit(self->role, seq_of(self, 0), value);
         if (!self->settled) {
@@ -519,17 +517,19 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
             role_report_closed(self->role);
         }
         const bool failed = repeated || !is_shutdown_since(value, self->signals);
-        PyObject *text = failed ? failure_text(self->role, PyTuple_GetItem(args, 0), value) : NULL;
+        PyObject *text =
+            failed ? failure_text(self->role, PyTuple_GetItem(args, 0), value) : nullptr;
         /* failure_text() runs Python code, during which the consumer can begin to close. */
-        const bool records = text && !self->settled && role_check(self->role, NULL) == MPQ_OK;
+        const bool records = text && !self->settled && role_check(self->role, nullptr) == MPQ_OK;
         for (size_t i = 0; records && i < self->count; i++)
             if (!self->done || !self->done[i])
                 (void)!mpq_record_failure(self->role->consumer, seq_of(self, i), token_of(self, i),
-                                          PyBytes_AsString(text), (size_t)PyBytes_Size(text), NULL);
+                                          PyBytes_AsString(text), (size_t)PyBytes_Size(text),
+                                          nullptr);
         Py_XDECREF(text);
         nack_remaining(self, failed ? OUTCOME_ABANDON : OUTCOME_RELEASE);
         if (failed)
-            dead_letter_exhausted(self, NULL, self->count);
+            dead_letter_exhausted(self, nullptr, self->count);
         Py_RETURN_FALSE;
     }
     if (self->blocks != 0) /* Only the outermost block acks. */
@@ -547,8 +547,8 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
         return block_fail(object, settle_on_exit);
     }
     if (!self->settled &&
-        settle(self, NULL, self->rejected ? OUTCOME_NACK : OUTCOME_ACK, false) < 0)
-        return NULL;
+        settle(self, nullptr, self->rejected ? OUTCOME_NACK : OUTCOME_ACK, false) < 0)
+        return nullptr;
     Py_RETURN_FALSE;
 }
 
@@ -591,7 +591,7 @@ static PyObject *reserved_item(PyObject *object, Py_ssize_t index)
     self->reached += (size_t)index == self->reached;
     Py_buffer view; /* prevents another thread from resizing the buffer during the copy */
     if (PyObject_GetBuffer(self->data, &view, PyBUF_SIMPLE) < 0)
-        return NULL;
+        return nullptr;
     size_t from = (size_t)index * self->stride, length = self->length;
     if (self->entries) {
         from = index ? self->entries[index - 1].end : 0;
@@ -614,9 +614,9 @@ static PyObject *reserved_item(PyObject *object, Py_ssize_t index)
 static PyObject *numbers_new(const struct reserved_object *self, bool offsets)
 {
     const size_t more = offsets ? 1 : 0; /* the offsets are 0 followed by the end of each body */
-    PyObject *bytes = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)((self->count + more) * 8));
+    PyObject *bytes = PyBytes_FromStringAndSize(nullptr, (Py_ssize_t)((self->count + more) * 8));
     if (!bytes)
-        return NULL;
+        return nullptr;
     uint64_t *numbers = (uint64_t *)(void *)PyBytes_AsString(bytes);
     if (offsets)
         numbers[0] = 0;
@@ -624,7 +624,8 @@ static PyObject *numbers_new(const struct reserved_object *self, bool offsets)
         numbers[i + more] = offsets ? self->entries[i].end : self->entries[i].seq;
     PyObject *memory = PyMemoryView_FromObject(bytes);
     Py_DECREF(bytes);
-    PyObject *cast = memory ? PyObject_CallMethod(memory, "cast", "s", offsets ? "q" : "Q") : NULL;
+    PyObject *cast =
+        memory ? PyObject_CallMethod(memory, "cast", "s", offsets ? "q" : "Q") : nullptr;
     Py_XDECREF(memory);
     return cast;
 }
@@ -683,28 +684,30 @@ static PyMethodDef reserved_methods[] = {
      "Raises:\n"
      "    IndexError: A position is out of range.\n"
      "    StaleItem: A reservation has ended. The other items are still nacked."},
-    {"__enter__", reserved_enter, METH_NOARGS, NULL},
-    {"__exit__", reserved_exit_settling, METH_VARARGS, NULL},
-    {"__reduce__", reserved_reduce, METH_NOARGS, NULL},
-    {NULL, NULL, 0, NULL},
+    {"__enter__", reserved_enter, METH_NOARGS, nullptr},
+    {"__exit__", reserved_exit_settling, METH_VARARGS, nullptr},
+    {"__reduce__", reserved_reduce, METH_NOARGS, nullptr},
+    {},
 };
 
 static PyMemberDef reserved_members[] = {
-    {"_data", T_OBJECT_EX, offsetof(struct reserved_object, data), READONLY,
+    {"_data", Py_T_OBJECT_EX, offsetof(struct reserved_object, data), Py_READONLY,
      "The concatenated bodies from _reserve_buffer(), or the frames from _reserve_run()."},
-    {"_left_at", T_ULONG, offsetof(struct reserved_object, left_at), 0,
+    {"_left_at", Py_T_ULONG, offsetof(struct reserved_object, left_at), 0,
      "How many items the last loop received before a `break` or `return`, or 0 if it finished."},
-    {"_stride", T_ULONGLONG, offsetof(struct reserved_object, stride), READONLY,
+    {"_stride", Py_T_ULONGLONG, offsetof(struct reserved_object, stride), Py_READONLY,
      "The distance in bytes between the starts of consecutive bodies from _reserve_run()."},
-    {NULL, 0, 0, 0, NULL},
+    {},
 };
 
 static PyGetSetDef reserved_attributes[] = {
-    {"seqs", reserved_get_seqs, NULL, "The sequence numbers of the items, in batch order.", NULL},
-    {"_offsets", reserved_get_offsets, NULL,
-     "The start of each body in a buffer, followed by the end of the last one.", NULL},
-    {"settled", reserved_get_settled, NULL, "Whether none of the items is still in flight.", NULL},
-    {NULL, NULL, NULL, NULL, NULL},
+    {"seqs", reserved_get_seqs, nullptr, "The sequence numbers of the items, in batch order.",
+     nullptr},
+    {"_offsets", reserved_get_offsets, nullptr,
+     "The start of each body in a buffer, followed by the end of the last one.", nullptr},
+    {"settled", reserved_get_settled, nullptr, "Whether none of the items is still in flight.",
+     nullptr},
+    {},
 };
 
 static PyType_Slot reserved_slots[] = {
@@ -716,7 +719,7 @@ static PyType_Slot reserved_slots[] = {
     {Py_tp_iter, reserved_iter},
     {Py_sq_length, reserved_length},
     {Py_sq_item, reserved_item},
-    {0, NULL},
+    {},
 };
 
 PyType_Spec reserved_spec = {

@@ -44,7 +44,7 @@ static PyType_Slot view_slots[] = {
     {Py_tp_doc, "Keeps a segment mapped while a memoryview refers to it."},
     {Py_tp_dealloc, view_dealloc},
     {Py_bf_getbuffer, view_buffer},
-    {0, NULL},
+    {},
 };
 
 PyType_Spec view_spec = {

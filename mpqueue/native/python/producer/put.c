@@ -39,7 +39,7 @@ static bool holds_pointers(PyObject *object)
     if (PyObject_GetBuffer(object, &view, PyBUF_FULL_RO) < 0) {
         error_ignore(); /* NumPy cannot export a format for datetime64 or StringDType. */
         PyObject *dtype = PyObject_GetAttrString(object, "dtype");
-        PyObject *flag = dtype ? PyObject_GetAttrString(dtype, "hasobject") : NULL;
+        PyObject *flag = dtype ? PyObject_GetAttrString(dtype, "hasobject") : nullptr;
         if (!flag)
             error_ignore();
         found = flag == Py_True;
@@ -98,18 +98,18 @@ PyObject *module_body_of(PyObject *Py_UNUSED(module), PyObject *object)
 {
     Py_buffer view;
     if (body_get_buffer(object, &view, PyBUF_FULL_RO) < 0)
-        return NULL;
+        return nullptr;
     PyBuffer_Release(&view);
     return PyBytes_FromObject(object);
 }
 
 /* Points *in at the object's bytes. The caller must release `view` if view->obj is not NULL. */
-static inline __attribute__((always_inline)) int
-body_borrow(struct state *state, PyObject *object, struct mpq_item_in *in, Py_buffer *view)
+[[gnu::always_inline]] static inline int body_borrow(struct state *state, PyObject *object,
+                                                     struct mpq_item_in *in, Py_buffer *view)
 {
     Py_ssize_t size;
-    view->obj = NULL;
-    in->ext = NULL;
+    view->obj = nullptr;
+    in->ext = nullptr;
     in->ext_length = 0;
     in->delayed = false;
     in->enqueued_at = 0;
@@ -118,7 +118,7 @@ body_borrow(struct state *state, PyObject *object, struct mpq_item_in *in, Py_bu
         size = Py_SIZE(object);
     } else {
         if (body_get_buffer(object, view, PyBUF_SIMPLE) < 0) {
-            view->obj = NULL;
+            view->obj = nullptr;
             return -1;
         }
         in->body = view->buf;
@@ -150,7 +150,7 @@ static mpq_status one_claim(struct queue_object *self, const struct mpq_item_in 
         if (LIKELY(status != MPQ_AGAIN && status != MPQ_FULL))
             return status;
     }
-    return put_wait(self, in, 1, NULL, deadline_after(timeout), seq, ticket, error);
+    return put_wait(self, in, 1, nullptr, deadline_after(timeout), seq, ticket, error);
 }
 
 static PyObject *one_put(struct queue_object *self, const struct mpq_item_in *in, uint64_t timeout,
@@ -164,7 +164,7 @@ static PyObject *one_put(struct queue_object *self, const struct mpq_item_in *in
                         : one_claim(self, in, timeout, &seq, &ticket, &error);
     if (UNLIKELY(duplicate) && (status == MPQ_OK || status == MPQ_FLUSH) &&
         retry_duplicate_check(self->handle, seq, delayed, false) < 0)
-        return NULL;
+        return nullptr;
     if (status == MPQ_FLUSH) {
         status = flush_wait(self, ticket, &error);
         if (UNLIKELY(status == MPQ_INTERRUPTED))
@@ -187,16 +187,16 @@ static PyObject *object_put(struct queue_object *self, PyObject *object, uint64_
 {
     struct mpq_item_in in;
     Py_buffer view;
-    PyObject *encoded = NULL, *result = NULL;
-    uint8_t *ext = NULL;
+    PyObject *encoded = nullptr, *result = nullptr;
+    uint8_t *ext = nullptr;
     if (self->encode) {
         /* Hold a reference to the encoder during the call, because the encoder may reassign
          * queue._encode. */
         PyObject *encode = Py_NewRef(self->encode);
-        object = encoded = UNLOCKED(PyObject_CallFunctionObjArgs(encode, object, NULL));
+        object = encoded = UNLOCKED(PyObject_CallFunctionObjArgs(encode, object, nullptr));
         Py_DECREF(encode);
         if (!encoded)
-            return NULL;
+            return nullptr;
     }
     if (body_borrow(self->state, object, &in, &view) == 0) {
         const bool keyed = key && key != Py_None;
@@ -208,7 +208,7 @@ static PyObject *object_put(struct queue_object *self, PyObject *object, uint64_
             in.ext = ext;
             /* Check that the queue is open only now, because the steps above can run Python code
              * that closes it. */
-            if (LIKELY(handle_if_open(self) != NULL))
+            if (LIKELY(handle_if_open(self) != nullptr))
                 result = one_put(self, &in, timeout, drop, keyed, delay != 0);
         }
         PyMem_Free(ext);
@@ -223,10 +223,10 @@ static PyObject *object_put(struct queue_object *self, PyObject *object, uint64_
 static inline PyObject *plain_put(struct queue_object *self, PyObject *object, uint64_t timeout)
 {
     if (UNLIKELY(self->encode || !PyBytes_CheckExact(object) || Py_SIZE(object) > GIL_BYTES))
-        return object_put(self, object, timeout, false, NULL, NULL, 0);
+        return object_put(self, object, timeout, false, nullptr, nullptr, 0);
     const struct mpq_item_in in = {.body = PyBytes_AsString(object),
                                    .length = (uint32_t)Py_SIZE(object)};
-    return handle_if_open(self) ? one_put(self, &in, timeout, false, false, false) : NULL;
+    return handle_if_open(self) ? one_put(self, &in, timeout, false, false, false) : nullptr;
 }
 
 static int on_full_parse(struct state *state, PyObject *object, bool *drop)
@@ -274,7 +274,7 @@ PyObject *queue_put(PyObject *object, PyObject *const *args, Py_ssize_t nargs, P
     if (arguments_parse(self->state, SIGNATURE_PUT, args, nargs, kwnames, given) < 0 ||
         block_parse(given[1], &block) < 0 || timeout_parse(given[2], &timeout) < 0 ||
         on_full_parse(self->state, given[3], &drop) < 0 || delay_parse(given[6], 0, &delay) < 0)
-        return NULL;
+        return nullptr;
     if (drop && (!given[2] || given[2] == Py_None))
         block = false; /* on_full="drop" waits only if a timeout is given */
     return object_put(self, given[0], block ? timeout : 0, drop, given[4], given[5], delay);
@@ -291,7 +291,7 @@ PyObject *queue_put_nowait(PyObject *object, PyObject *const *args, Py_ssize_t n
     uint64_t delay;
     if (arguments_parse(self->state, SIGNATURE_PUT_NOWAIT, args, nargs, kwnames, given) < 0 ||
         on_full_parse(self->state, given[1], &drop) < 0 || delay_parse(given[4], 0, &delay) < 0)
-        return NULL;
+        return nullptr;
     return object_put(self, given[0], 0, drop, given[2], given[3], delay);
 }
 
@@ -303,18 +303,18 @@ PyObject *queue_claim(PyObject *object, PyObject *args)
 {
     struct queue_object *self = (struct queue_object *)object;
     PyObject *body, *headers, *wait, *key = Py_None, *delay_arg = Py_None, *metadata = Py_None;
-    PyObject *result = NULL;
+    PyObject *result = nullptr;
     int import_key = 0;
     if (!PyArg_ParseTuple(args, "OOO|OOOp:_claim", &body, &headers, &wait, &key, &delay_arg,
                           &metadata, &import_key))
-        return NULL;
+        return nullptr;
     struct mpq_item_in in;
     Py_buffer view;
     uint64_t timeout, delay, seq, ticket;
     if (timeout_parse(wait, &timeout) < 0 || delay_parse(delay_arg, 0, &delay) < 0 ||
         body_borrow(self->state, body, &in, &view) < 0)
-        return NULL;
-    uint8_t *ext = NULL;
+        return nullptr;
+    uint8_t *ext = nullptr;
     struct mpq_error error;
     const bool keyed = key != Py_None;
     if ((headers == Py_None || headers_encode(headers, &ext, &in.ext_length) == 0) &&
@@ -343,7 +343,7 @@ PyObject *queue_claim(PyObject *object, PyObject *args)
             seq = 0;
         if (discarded && (status == MPQ_OK || status == MPQ_FLUSH) &&
             retry_duplicate_check(self->handle, original, in.delayed, false) < 0)
-            result = NULL;
+            result = nullptr;
         else if (status == MPQ_OK)
             result = Py_BuildValue("(KO)", (unsigned long long)seq, Py_None);
         else if (status == MPQ_FLUSH)
@@ -364,9 +364,9 @@ PyObject *module_repeat_put(PyObject *Py_UNUSED(module), PyObject *args)
     PyObject *put, *timeout;
     int yields;
     if (!PyArg_ParseTuple(args, "OpO:repeat_put", &put, &yields, &timeout))
-        return NULL;
+        return nullptr;
     mpq_put_set_repeat(true, yields);
-    PyObject *result = UNLOCKED(PyObject_CallFunctionObjArgs(put, timeout, NULL));
+    PyObject *result = UNLOCKED(PyObject_CallFunctionObjArgs(put, timeout, nullptr));
     mpq_put_set_repeat(false, false);
     return result;
 }
@@ -375,7 +375,7 @@ PyObject *queue_count_full(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct queue_object *self = (struct queue_object *)object;
     if (!handle_if_open(self))
-        return NULL;
+        return nullptr;
     mpq_count_full(self->handle->queue);
     Py_RETURN_NONE;
 }
@@ -384,7 +384,7 @@ PyObject *queue_count_dropped(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct queue_object *self = (struct queue_object *)object;
     if (!handle_if_open(self))
-        return NULL;
+        return nullptr;
     mpq_count_dropped(self->handle->queue);
     Py_RETURN_NONE;
 }
@@ -394,7 +394,7 @@ PyObject *queue_await_flush(PyObject *object, PyObject *number)
     struct queue_object *self = (struct queue_object *)object;
     uint64_t ticket;
     if (number_parse(number, "ticket", &ticket) < 0 || (!self->handle && !handle_if_open(self)))
-        return NULL;
+        return nullptr;
     struct mpq_error error;
     /* The item is already published, so wait even if the handle has been closed. */
     mpq_status status = flush_wait(self, ticket, &error);
@@ -426,11 +426,11 @@ static int iterates_over_fields(PyObject *type)
     if (!PyType_HasFeature((PyTypeObject *)type, Py_TPFLAGS_HEAPTYPE))
         return 0;
     PyObject *method = PyObject_GetAttrString(type, "__iter__");
-    PyObject *module = method ? PyObject_GetAttrString(method, "__module__") : NULL;
+    PyObject *module = method ? PyObject_GetAttrString(method, "__module__") : nullptr;
     if (!module)
         PyErr_Clear();
-    const int result = module && PyUnicode_Check(module) &&
-                       PyUnicode_CompareWithASCIIString(module, "pydantic.main") == 0;
+    const int result =
+        module && PyUnicode_Check(module) && PyUnicode_EqualToUTF8(module, "pydantic.main");
     Py_XDECREF(module);
     Py_XDECREF(method);
     return result;
@@ -443,13 +443,18 @@ static int iterates_over_keys(PyObject *items)
     PyObject *type = (PyObject *)Py_TYPE(items);
     if (iterates_over_fields(type))
         return 1;
-    if (PyList_CheckExact(items) || PyTuple_CheckExact(items) ||
-        !PyObject_HasAttrString(items, "keys"))
+    if (PyList_CheckExact(items) || PyTuple_CheckExact(items))
         return 0;
-    if (PyObject_HasAttrString(type, "columns") && PyObject_HasAttrString(type, "ndim"))
-        return 1;
+    const int has_keys = PyObject_HasAttrStringWithError(items, "keys");
+    if (has_keys <= 0)
+        return has_keys;
+    int is_frame = PyObject_HasAttrStringWithError(type, "columns");
+    if (is_frame > 0)
+        is_frame = PyObject_HasAttrStringWithError(type, "ndim");
+    if (is_frame != 0)
+        return is_frame;
     PyObject *module = PyImport_ImportModule("collections.abc");
-    PyObject *mapping = module ? PyObject_GetAttrString(module, "Mapping") : NULL;
+    PyObject *mapping = module ? PyObject_GetAttrString(module, "Mapping") : nullptr;
     const int result = mapping ? PyObject_IsInstance(items, mapping) : -1;
     Py_XDECREF(mapping);
     Py_XDECREF(module);
@@ -463,25 +468,25 @@ static PyObject *bodies_collect(PyObject *items, PyObject *encode)
 {
     const int keyed = iterates_over_keys(items);
     if (keyed < 0)
-        return NULL;
+        return nullptr;
     if (keyed || PyBytes_Check(items) || PyByteArray_Check(items) || PyUnicode_Check(items))
         return PyErr_Format(PyExc_TypeError,
                             "put_many() takes an iterable of items, not one item of %R; "
                             "use put() or pass a list",
                             (PyObject *)Py_TYPE(items));
     PyObject *iterator = PyObject_GetIter(items);
-    PyObject *bodies = iterator ? PyList_New(0) : NULL, *value;
+    PyObject *bodies = iterator ? PyList_New(0) : nullptr, *value;
     while (bodies && (value = PyIter_Next(iterator))) {
         PyObject *encoded =
-            encode ? PyObject_CallFunctionObjArgs(encode, value, NULL) : Py_NewRef(value);
-        PyObject *body = encoded ? module_body_of(NULL, encoded) : NULL;
+            encode ? PyObject_CallFunctionObjArgs(encode, value, nullptr) : Py_NewRef(value);
+        PyObject *body = encoded ? module_body_of(nullptr, encoded) : nullptr;
         if (!body || PyList_Append(bodies, body) < 0)
             Py_CLEAR(bodies);
         Py_XDECREF(body);
         Py_XDECREF(encoded);
         Py_DECREF(value);
     }
-    PyObject *tuple = PyErr_Occurred() ? NULL : PyList_AsTuple(bodies);
+    PyObject *tuple = PyErr_Occurred() ? nullptr : PyList_AsTuple(bodies);
     Py_XDECREF(bodies);
     Py_XDECREF(iterator);
     return tuple;
@@ -492,8 +497,8 @@ PyObject *module_bodies_of(PyObject *module, PyObject *args)
     (void)module;
     PyObject *items, *encode;
     if (!PyArg_ParseTuple(args, "OO", &items, &encode))
-        return NULL;
-    return UNLOCKED(bodies_collect(items, encode == Py_None ? NULL : encode));
+        return nullptr;
+    return UNLOCKED(bodies_collect(items, encode == Py_None ? nullptr : encode));
 }
 
 static int batch_init(struct queue_object *self, PyObject *items, PyObject *encode,
@@ -542,7 +547,7 @@ static mpq_status batch_claim(struct queue_object *self, const struct mpq_item_i
         if (status != MPQ_AGAIN && status != MPQ_FULL)
             return status;
     }
-    return put_wait(self, in, count, NULL, deadline, first, ticket, error);
+    return put_wait(self, in, count, nullptr, deadline, first, ticket, error);
 }
 
 static PyObject *batch_put_atomic(struct queue_object *self, struct put_batch *batch,
@@ -582,12 +587,12 @@ static PyObject *batch_put_split(struct queue_object *self, struct put_batch *ba
         const struct mpq_item_in *in = batch->in + done;
         if (!handle_if_open(self)) { /* another thread closed the queue */
             Py_DECREF(ranges);
-            return done != 0 ? raise_with_accepted(done) : NULL;
+            return done != 0 ? raise_with_accepted(done) : nullptr;
         }
         const struct put_part part =
             put_next_part(self, in, batch->count - done, deadline, status, needs_flush);
         const uint32_t fit = part.count;
-        status = put_wait(self, in, fit, NULL, part.deadline_ns, &first, &ticket, &error);
+        status = put_wait(self, in, fit, nullptr, part.deadline_ns, &first, &ticket, &error);
         if (put_prepare_to_wait(self, part, &needs_flush, ticket, &status, &error))
             continue;
         if (status != MPQ_OK && status != MPQ_FLUSH)
@@ -627,12 +632,12 @@ static PyObject *many_put(struct queue_object *self, PyObject *encode, bool enco
     if (arguments_parse(self->state, SIGNATURE_PUT_MANY, args, nargs, kwnames, given) < 0 ||
         flag_parse(given[1], &atomic) < 0 || flag_parse(given[2], &block) < 0 ||
         timeout_parse(given[3], &timeout) < 0)
-        return NULL;
-    PyObject *each = encoded && given[5] && PyTuple_Check(given[5]) ? given[5] : NULL;
+        return nullptr;
+    PyObject *each = encoded && given[5] && PyTuple_Check(given[5]) ? given[5] : nullptr;
     if (!each && delay_parse(given[5], 0, &delay) < 0)
-        return NULL;
+        return nullptr;
     struct put_batch batch;
-    PyObject *result = NULL;
+    PyObject *result = nullptr;
     if (batch_init(self, given[0], encode, &batch) == 0 && handle_if_open(self) &&
         (!each || batch_set_delays(&batch, each) == 0)) {
         batch_set_delay(&batch, delay);
@@ -665,7 +670,7 @@ PyObject *queue_put_many(PyObject *object, PyObject *const *args, Py_ssize_t nar
 PyObject *queue_put_encoded(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                             PyObject *kwnames)
 {
-    return many_put((struct queue_object *)object, NULL, true, args, nargs, kwnames);
+    return many_put((struct queue_object *)object, nullptr, true, args, nargs, kwnames);
 }
 
 /* Implements Queue._put_rows(data, size, atomic, timeout, delay), which splits the buffer `data`
@@ -676,10 +681,10 @@ PyObject *queue_put_rows(PyObject *object, PyObject *args)
     Py_buffer data;
     Py_ssize_t size;
     int atomic;
-    PyObject *seconds, *delay_arg, *result = NULL;
+    PyObject *seconds, *delay_arg, *result = nullptr;
     uint64_t timeout, delay;
     if (!PyArg_ParseTuple(args, "y*npOO:_put_rows", &data, &size, &atomic, &seconds, &delay_arg))
-        return NULL;
+        return nullptr;
     const size_t count = size > 0 ? (size_t)(data.len / size) : 0;
     struct put_batch batch = {.bytes = (uint64_t)data.len};
     if (size <= 0 || size > UINT32_MAX || count > UINT32_MAX)

@@ -46,7 +46,7 @@ static PyObject *key_stored(struct handle *handle, PyObject *key)
     const char *bytes;
     size_t length;
     if (key_bytes(key, &bytes, &length) < 0)
-        return NULL;
+        return nullptr;
     PyObject *stored;
     if (handle && handle->cipher)
         stored =
@@ -97,9 +97,10 @@ mpq_status dedup_claim(struct queue_object *self, const struct mpq_item_in *in, 
         return status;
     status = MPQ_AGAIN;
     if (in->length <= GIL_BYTES)
-        status = mpq_put_dedup(queue, &keyed, NULL, ticket, error);
+        status = mpq_put_dedup(queue, &keyed, nullptr, ticket, error);
     if (may_wait && (status == MPQ_FULL || status == MPQ_AGAIN))
-        status = put_wait(self, NULL, 0, &keyed, deadline_after(timeout), NULL, ticket, error);
+        status =
+            put_wait(self, nullptr, 0, &keyed, deadline_after(timeout), nullptr, ticket, error);
     *seq = keyed.keys[0].seq;
     *duplicate = keyed.keys[0].duplicate;
     mpq_dedup_batch_free(queue, &keyed);
@@ -109,13 +110,13 @@ mpq_status dedup_claim(struct queue_object *self, const struct mpq_item_in *in, 
 PyObject *queue_check_key(PyObject *object, PyObject *key)
 {
     struct queue_object *self = (struct queue_object *)object;
-    PyObject *stored = handle_if_open(self) ? key_stored(self->handle, key) : NULL;
+    PyObject *stored = handle_if_open(self) ? key_stored(self->handle, key) : nullptr;
     if (!stored)
-        return NULL;
+        return nullptr;
     Py_DECREF(stored);
     if (!handle_if_open(self)) /* key_stored() can run Python code that closes the handle. */
-        return NULL;
-    const struct mpq_item_in none = {0};
+        return nullptr;
+    const struct mpq_item_in none = {};
     struct mpq_dedup_batch keyed;
     struct mpq_error error;
     const mpq_status status = mpq_dedup_batch_init(self->handle->queue, &keyed, &none, 1, &error);
@@ -132,7 +133,7 @@ PyObject *queue_check_key(PyObject *object, PyObject *key)
 static PyObject *keys_stored(struct handle *handle, PyObject *key_list)
 {
     PyObject *keys = PySequence_Tuple(key_list);
-    PyObject *result = keys ? PyTuple_New(PyTuple_Size(keys)) : NULL;
+    PyObject *result = keys ? PyTuple_New(PyTuple_Size(keys)) : nullptr;
     for (Py_ssize_t i = 0; result && i < PyTuple_Size(keys); i++) {
         PyObject *key = PyTuple_GetItem(keys, i);
         PyObject *stored = key == Py_None ? Py_NewRef(key) : key_stored(handle, key);
@@ -152,7 +153,7 @@ static uint8_t *keys_encode(PyObject *keys, struct put_batch *batch)
         PyErr_Format(PyExc_ValueError,
                      "got %u items and %zd keys; pass one key, or None, for each item",
                      (unsigned)batch->count, PyTuple_Size(keys));
-        return NULL;
+        return nullptr;
     }
     for (uint32_t i = 0; i < batch->count; i++) {
         PyObject *key = PyTuple_GetItem(keys, (Py_ssize_t)i);
@@ -160,13 +161,13 @@ static uint8_t *keys_encode(PyObject *keys, struct put_batch *batch)
             continue;
         const Py_ssize_t length = PyBytes_Size(key);
         if (length < 0)
-            return NULL;
+            return nullptr;
         total += batch->in[i].ext_length + ENTRY_BYTES(length);
     }
     uint8_t *buffer = PyMem_Malloc(total), *at = buffer;
     if (!buffer) {
         PyErr_NoMemory();
-        return NULL;
+        return nullptr;
     }
     for (uint32_t i = 0; i < batch->count; i++) {
         struct mpq_item_in *in = &batch->in[i];
@@ -210,7 +211,7 @@ static mpq_status batch_put(struct queue_object *self, const struct mpq_item_in 
     PyEval_RestoreThread(thread);
     const bool initialized = status == MPQ_OK;
     if (initialized)
-        status = put_wait(self, NULL, 0, &keyed, deadline, NULL, ticket, error);
+        status = put_wait(self, nullptr, 0, &keyed, deadline, nullptr, ticket, error);
     if ((status == MPQ_OK || status == MPQ_FLUSH) && seqs_append(seqs, duplicates, &keyed) < 0)
         /* MPQ_INTERRUPTED tells the caller that a Python exception is already set. */
         status = MPQ_INTERRUPTED;
@@ -233,8 +234,8 @@ PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, Py
                             "keys must be an iterable with a key for each item, not one key");
     bool *duplicates = PyMem_Calloc(batch->count, sizeof *duplicates);
     PyObject *keys = !duplicates ? PyErr_NoMemory() : keys_stored(self->handle, key_list);
-    uint8_t *buffer = keys ? keys_encode(keys, batch) : NULL;
-    PyObject *seqs = buffer ? PyList_New(0) : NULL;
+    uint8_t *buffer = keys ? keys_encode(keys, batch) : nullptr;
+    PyObject *seqs = buffer ? PyList_New(0) : nullptr;
     while (seqs && done < batch->count) {
         const struct mpq_item_in *in = batch->in + done;
         if (!handle_if_open(self)) { /* another thread closed the queue */
@@ -274,9 +275,9 @@ PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, Py
     if (status == MPQ_OK)
         return seqs || done == 0 ? seqs : raise_with_accepted(done);
     if (!seqs)
-        return NULL;
+        return nullptr;
     Py_DECREF(seqs);
     error.accepted = done;
     error_raise(self->state, status, &error);
-    return atomic && done == 0 ? NULL : raise_partial_put(done, batch->count);
+    return atomic && done == 0 ? nullptr : raise_partial_put(done, batch->count);
 }

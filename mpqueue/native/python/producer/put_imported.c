@@ -24,7 +24,7 @@ int imported_metadata_append(PyObject *metadata, bool import_key, uint8_t **ext,
                           &not_before, &attempts, &history, &history_length))
         return -1;
     const bool valid_history = history_length > 16 && history_length <= HISTORY_MAX &&
-                               memchr(history + 16, 0, (size_t)history_length - 16) != NULL;
+                               memchr(history + 16, 0, (size_t)history_length - 16) != nullptr;
     if ((origin_length != 0 && origin_length != 32) || (history_length != 0 && !valid_history) ||
         not_before > mpq_wall_ns() + DELAY_MAX_NS)
         return FAIL(PyExc_ValueError,

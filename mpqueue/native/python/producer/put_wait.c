@@ -20,7 +20,7 @@ mpq_status put_wait(struct queue_object *self, const struct mpq_item_in *in, uin
                     uint64_t *ticket, struct mpq_error *error)
 {
     struct handle *handle = self->handle;
-    PyObject *sleep, *producer = deadline_ns == FOREVER ? (PyObject *)self : NULL;
+    PyObject *sleep, *producer = deadline_ns == FOREVER ? (PyObject *)self : nullptr;
     if (greenlet_sleeper(self->state, deadline_ns, &sleep) < 0)
         return MPQ_INTERRUPTED;
     mpq_status status;

@@ -31,10 +31,10 @@ static PyObject *meta_info_tuple(const struct mpq_meta_info *info)
     uuid_text(info->uuid, uuid);
     Py_ssize_t length = (Py_ssize_t)strnlen(info->codec, sizeof info->codec);
     PyObject *codec = PyUnicode_DecodeUTF8(info->codec, length, "replace");
-    PyObject *keys = codec ? keys_tuple(info) : NULL;
+    PyObject *keys = codec ? keys_tuple(info) : nullptr;
     if (!keys) {
         Py_XDECREF(codec);
-        return NULL;
+        return nullptr;
     }
     return Py_BuildValue("(sNNy#)", uuid, codec, keys, (const char *)info->dedup_mask,
                          (Py_ssize_t)sizeof info->dedup_mask);
@@ -46,7 +46,7 @@ PyObject *module_read_meta(PyObject *module, PyObject *path)
     struct mpq_meta_info info;
     struct mpq_error error;
     if (!name)
-        return NULL;
+        return nullptr;
     mpq_status status = mpq_meta_info_read(name, &info, &error);
     if (status != MPQ_OK)
         return error_raise(PyModule_GetState(module), status, &error);
@@ -60,7 +60,7 @@ PyObject *queue_encryption_keys(PyObject *object, PyObject *Py_UNUSED(ignored))
     struct mpq_meta_info info;
     struct mpq_error error;
     if (!handle)
-        return NULL;
+        return nullptr;
     struct waiter waiter;
     waiter_begin(&waiter, handle, FOREVER);
     mpq_status status = mpq_meta_info_get(handle->queue, &info, &waiter.call, &error);
@@ -94,15 +94,15 @@ PyObject *queue_add_encryption_key(PyObject *object, PyObject *args)
     if (!handle ||
         !PyArg_ParseTuple(args, "OIOy#:_add_key", &newest, &id, &check, &mask, &mask_length) ||
         key_set(&key, id, check) < 0)
-        return NULL;
+        return nullptr;
     if (mask_length != MPQ_DEDUP_MASK)
         return PyErr_Format(PyExc_ValueError, "the dedup mask must have %u bytes", MPQ_DEDUP_MASK);
     if (newest != Py_None && (!PyArg_ParseTuple(newest, "IO", &newest_id, &newest_check) ||
                               key_set(&seen, newest_id, newest_check) < 0))
-        return NULL;
+        return nullptr;
     struct waiter waiter;
     waiter_begin(&waiter, handle, FOREVER);
-    mpq_status status = mpq_encryption_key_add(handle->queue, newest != Py_None ? &seen : NULL,
+    mpq_status status = mpq_encryption_key_add(handle->queue, newest != Py_None ? &seen : nullptr,
                                                &key, (const uint8_t *)mask, &waiter.call, &error);
     status = waiter_end(&waiter, status);
     if (status != MPQ_OK && status != MPQ_STALE)

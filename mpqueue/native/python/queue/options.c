@@ -99,19 +99,19 @@ int options_set(PyObject *dict, struct mpq_options *options, uint32_t *given)
         size_t i = 0;
         if (!PyUnicode_Check(key))
             return FAIL(PyExc_TypeError, "an option name must be a str, not %R", key);
-        if (PyUnicode_CompareWithASCIIString(key, "backoff_ns") == 0) {
+        if (PyUnicode_EqualToUTF8(key, "backoff_ns")) {
             if (backoff_set(options, value) < 0)
                 return -1;
             *given |= MPQ_GIVEN_BACKOFF;
             continue;
         }
-        if (PyUnicode_CompareWithASCIIString(key, "codec") == 0) {
+        if (PyUnicode_EqualToUTF8(key, "codec")) {
             if (codec_set(options, value) < 0)
                 return -1;
             *given |= MPQ_GIVEN_CODEC;
             continue;
         }
-        while (i < OPTION_FIELDS && PyUnicode_CompareWithASCIIString(key, option_fields[i].name))
+        while (i < OPTION_FIELDS && !PyUnicode_EqualToUTF8(key, option_fields[i].name))
             i++;
         if (i == OPTION_FIELDS)
             return FAIL(PyExc_TypeError, "unknown option '%U'", key);

@@ -24,7 +24,7 @@ static PyObject *queue_options(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct handle *handle = handle_of((struct queue_object *)object);
     if (!handle)
-        return NULL;
+        return nullptr;
     if (handle->closing)
         return options_dict(&handle->last_options);
     struct mpq_options options;
@@ -38,7 +38,7 @@ static PyObject *queue_set_options(PyObject *object, PyObject *dict)
     struct queue_object *self = (struct queue_object *)object;
     struct handle *handle = handle_if_open(self);
     if (!handle)
-        return NULL;
+        return nullptr;
     if (!PyDict_Check(dict))
         return PyErr_Format(PyExc_TypeError, "options must be a dict");
     struct mpq_options options;
@@ -46,7 +46,7 @@ static PyObject *queue_set_options(PyObject *object, PyObject *dict)
     uint32_t given = 0;
     mpq_options_default(&options);
     if (options_set(dict, &options, &given) < 0)
-        return NULL;
+        return nullptr;
     struct waiter waiter;
     waiter_begin(&waiter, handle, FOREVER);
     mpq_status status = mpq_options_set(handle->queue, given, &options, &waiter.call, &error);
@@ -62,7 +62,7 @@ static PyObject *queue_check_files_exist(PyObject *object, PyObject *Py_UNUSED(i
     struct handle *handle = handle_if_open(self);
     struct mpq_error error;
     if (!handle)
-        return NULL;
+        return nullptr;
     mpq_status status = mpq_check_files_exist(handle->queue, &error);
     return none_or_raise(self->state, status, &error);
 }
@@ -73,22 +73,23 @@ static PyObject *queue_check_path(PyObject *object, PyObject *Py_UNUSED(ignored)
     struct handle *handle = handle_if_open(self);
     struct mpq_error error;
     if (!handle)
-        return NULL;
+        return nullptr;
     return none_or_raise(self->state, mpq_check_path(handle->queue, &error), &error);
 }
 
 static PyObject *queue_directory_fd(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct handle *handle = handle_if_open((struct queue_object *)object);
-    return handle ? PyLong_FromLong(mpq_dir_fd(handle->queue)) : NULL;
+    return handle ? PyLong_FromLong(mpq_dir_fd(handle->queue)) : nullptr;
 }
 
 static PyObject *queue_limit_retention(PyObject *object, PyObject *argument)
 {
     const uint64_t wall_ns = PyLong_AsUnsignedLongLong(argument);
-    struct handle *handle = PyErr_Occurred() ? NULL : handle_if_open((struct queue_object *)object);
+    struct handle *handle =
+        PyErr_Occurred() ? nullptr : handle_if_open((struct queue_object *)object);
     if (!handle)
-        return NULL;
+        return nullptr;
     mpq_limit_retention(handle->queue, wall_ns);
     Py_RETURN_NONE;
 }
@@ -96,9 +97,10 @@ static PyObject *queue_limit_retention(PyObject *object, PyObject *argument)
 static PyObject *queue_retain_at_least(PyObject *object, PyObject *argument)
 {
     const uint64_t ns = PyLong_AsUnsignedLongLong(argument);
-    struct handle *handle = PyErr_Occurred() ? NULL : handle_if_open((struct queue_object *)object);
+    struct handle *handle =
+        PyErr_Occurred() ? nullptr : handle_if_open((struct queue_object *)object);
     if (!handle)
-        return NULL;
+        return nullptr;
     mpq_retain_at_least(handle->queue, ns);
     Py_RETURN_NONE;
 }
@@ -108,7 +110,7 @@ static PyObject *flush_queue(PyObject *object, bool with_acks)
     struct queue_object *self = (struct queue_object *)object;
     struct handle *handle = handle_if_open(self);
     if (!handle)
-        return NULL;
+        return nullptr;
     struct mpq_error error;
     struct waiter waiter;
     waiter_begin(&waiter, handle, FOREVER);
@@ -136,7 +138,7 @@ static PyObject *queue_set_sealed(PyObject *object, bool sealed)
     struct queue_object *self = (struct queue_object *)object;
     struct handle *handle = handle_if_open(self);
     if (!handle)
-        return NULL;
+        return nullptr;
     struct mpq_error error;
     struct waiter waiter;
     waiter_begin(&waiter, handle, FOREVER);
@@ -161,7 +163,7 @@ static PyObject *queue_shutdown(PyObject *object, PyObject *immediate)
     bool now = false;
     struct handle *handle = handle_if_open(self);
     if (!handle || flag_parse(immediate, &now) < 0)
-        return NULL;
+        return nullptr;
     struct mpq_error error;
     struct waiter waiter;
     waiter_begin(&waiter, handle, FOREVER);
@@ -187,7 +189,7 @@ static PyObject *queue_share(PyObject *object, PyObject *source)
     struct queue_object *other = (struct queue_object *)source;
     self->handle = handle_if_open(other);
     if (!self->handle)
-        return NULL;
+        return nullptr;
     self->handle->references++;
     self->decode = Py_XNewRef(other->decode);
     Py_RETURN_NONE;
@@ -196,14 +198,14 @@ static PyObject *queue_share(PyObject *object, PyObject *source)
 static PyObject *queue_producer_blocked(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct handle *handle = handle_if_open((struct queue_object *)object);
-    return handle ? PyBool_FromLong(mpq_producer_blocked(handle->queue)) : NULL;
+    return handle ? PyBool_FromLong(mpq_producer_blocked(handle->queue)) : nullptr;
 }
 
 static PyObject *queue_running_blocks(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    PyObject *found = PySet_New(NULL);
+    PyObject *found = PySet_New(nullptr);
     const struct handle *handle = ((struct queue_object *)object)->handle;
-    for (struct item_object *it = handle ? handle->items : NULL; it && found; it = it->next) {
+    for (struct item_object *it = handle ? handle->items : nullptr; it && found; it = it->next) {
         if (it->settled || !it->started)
             continue;
         PyObject *number = PyLong_FromUnsignedLongLong(it->blocks ? it->entered.block : 0);
@@ -226,7 +228,7 @@ static PyObject *queue_close(PyObject *object, PyObject *Py_UNUSED(ignored))
      * call on the handle. The interrupted call may itself be joining, and waiting for it would
      * deadlock. */
     if (!waiter_is_active(handle) && handle_join(handle) < 0)
-        return NULL;
+        return nullptr;
     if (!handle->closing)
         items_refund(handle); /* This can run Python code that closes the handle. */
     if (!handle->closing) {
@@ -275,7 +277,7 @@ static PyObject *queue_open_semaphore(PyObject *object, PyObject *args)
     const char *name;
     unsigned long long device, inode;
     if (!handle || !PyArg_ParseTuple(args, "zKK:_open_semaphore", &name, &device, &inode))
-        return NULL;
+        return nullptr;
     mpq_semaphore_open(handle->queue, name);
     mpq_semaphore_set_identity(handle->queue, device, inode);
     events_report(self);
@@ -300,7 +302,7 @@ static PyObject *queue_get_hook(PyObject *object, void *closure)
 static int queue_set_hook(PyObject *object, PyObject *value, void *closure)
 {
     PyObject **hook = (PyObject **)((char *)object + (size_t)closure), *old = *hook;
-    *hook = value && value != Py_None ? Py_NewRef(value) : NULL;
+    *hook = value && value != Py_None ? Py_NewRef(value) : nullptr;
     Py_XDECREF(old);
     return 0;
 }
@@ -308,7 +310,7 @@ static int queue_set_hook(PyObject *object, PyObject *value, void *closure)
 static PyObject *queue_get_cipher(PyObject *object, void *Py_UNUSED(closure))
 {
     const struct handle *handle = handle_of((struct queue_object *)object);
-    return handle ? Py_NewRef(handle->cipher ? handle->cipher : Py_None) : NULL;
+    return handle ? Py_NewRef(handle->cipher ? handle->cipher : Py_None) : nullptr;
 }
 
 static int queue_set_cipher(PyObject *object, PyObject *value, void *Py_UNUSED(closure))
@@ -318,7 +320,7 @@ static int queue_set_cipher(PyObject *object, PyObject *value, void *Py_UNUSED(c
         return -1;
     if (handle->cipher)
         return FAIL(PyExc_AttributeError, "_cipher can be set only once");
-    handle->cipher = value != Py_None ? Py_XNewRef(value) : NULL;
+    handle->cipher = value != Py_None ? Py_XNewRef(value) : nullptr;
     return 0;
 }
 
@@ -326,38 +328,38 @@ static PyObject *queue_get_uuid(PyObject *object, void *Py_UNUSED(closure))
 {
     struct handle *handle = handle_of((struct queue_object *)object);
     char text[33];
-    return handle ? PyUnicode_FromString(uuid_text(mpq_uuid(handle->queue), text)) : NULL;
+    return handle ? PyUnicode_FromString(uuid_text(mpq_uuid(handle->queue), text)) : nullptr;
 }
 
 static PyObject *queue_get_files_uuid(PyObject *object, void *Py_UNUSED(closure))
 {
     struct handle *handle = handle_of((struct queue_object *)object);
     char text[33];
-    return handle ? PyUnicode_FromString(uuid_text(mpq_files_uuid(handle->queue), text)) : NULL;
+    return handle ? PyUnicode_FromString(uuid_text(mpq_files_uuid(handle->queue), text)) : nullptr;
 }
 
 static PyObject *queue_get_incarnation(PyObject *object, void *Py_UNUSED(closure))
 {
     struct handle *handle = handle_of((struct queue_object *)object);
-    return handle ? PyLong_FromUnsignedLongLong(mpq_incarnation(handle->queue)) : NULL;
+    return handle ? PyLong_FromUnsignedLongLong(mpq_incarnation(handle->queue)) : nullptr;
 }
 
 static PyObject *queue_get_created(PyObject *object, void *Py_UNUSED(closure))
 {
     struct handle *handle = handle_of((struct queue_object *)object);
-    return handle ? PyBool_FromLong(mpq_created(handle->queue)) : NULL;
+    return handle ? PyBool_FromLong(mpq_created(handle->queue)) : nullptr;
 }
 
 static PyObject *queue_get_path(PyObject *object, void *Py_UNUSED(closure))
 {
     struct handle *handle = handle_of((struct queue_object *)object);
-    return handle ? PyUnicode_DecodeFSDefault(mpq_path(handle->queue)) : NULL;
+    return handle ? PyUnicode_DecodeFSDefault(mpq_path(handle->queue)) : nullptr;
 }
 
 static PyObject *queue_get_semaphore_name(PyObject *object, void *Py_UNUSED(closure))
 {
     struct handle *handle = handle_of((struct queue_object *)object);
-    return handle ? PyUnicode_FromString(mpq_semaphore_name(handle->queue)) : NULL;
+    return handle ? PyUnicode_FromString(mpq_semaphore_name(handle->queue)) : nullptr;
 }
 
 static PyObject *queue_get_closed(PyObject *object, void *Py_UNUSED(closure))
@@ -378,7 +380,7 @@ static PyObject *queue_new(PyTypeObject *type, PyObject *Py_UNUSED(args),
 {
     struct state *state = state_of(type);
     allocfunc allocate = (allocfunc)PyType_GetSlot(type, Py_tp_alloc);
-    struct queue_object *self = state ? (struct queue_object *)allocate(type, 0) : NULL;
+    struct queue_object *self = state ? (struct queue_object *)allocate(type, 0) : nullptr;
     if (self)
         self->state = state;
     return (PyObject *)self;
@@ -386,10 +388,10 @@ static PyObject *queue_new(PyTypeObject *type, PyObject *Py_UNUSED(args),
 
 static int queue_init(PyObject *object, PyObject *args, PyObject *kwargs)
 {
-    static char *names[] = {"path", "create", "options", "allow_filesystem", NULL};
+    static char *names[] = {"path", "create", "options", "allow_filesystem", nullptr};
     struct queue_object *self = (struct queue_object *)object;
     struct mpq_open_args open = {.create = true};
-    PyObject *options = NULL;
+    PyObject *options = nullptr;
     int create = 1;
     if (!PyArg_ParseTupleAndKeywords(args, kwargs, "y|pO!z:Queue", names, &open.path, &create,
                                      &PyDict_Type, &options, &open.allow_filesystem))
@@ -405,7 +407,7 @@ static int queue_init(PyObject *object, PyObject *args, PyObject *kwargs)
         return FAIL_NO_MEMORY();
     struct mpq_error error;
     struct waiter waiter;
-    waiter_begin(&waiter, NULL, FOREVER);
+    waiter_begin(&waiter, nullptr, FOREVER);
     mpq_status status = mpq_open(&open, &waiter.call, &handle->queue, &error);
     (void)waiter_end(&waiter, status); /* an interrupted open leaves nothing to clean up */
     if (status != MPQ_OK) {
@@ -633,30 +635,32 @@ static PyMethodDef queue_methods[] = {
     {"_report_events", queue_report_events, METH_VARARGS,
      "Do nothing. Subclasses override this to log events."},
     {"__class_getitem__", Py_GenericAlias, METH_O | METH_CLASS, "Queue[T], for type checkers."},
-    {NULL, NULL, 0, NULL},
+    {},
 };
 
 static PyGetSetDef queue_attributes[] = {
-    {"uuid", queue_get_uuid, NULL,
-     "The queue's unique identifier as 32 hex digits. The ids of new items start with it.", NULL},
-    {"_files_uuid", queue_get_files_uuid, NULL,
-     "The UUID that a queue shares with all its backups.", NULL},
-    {"path", queue_get_path, NULL, "Absolute path of the queue's directory.", NULL},
-    {"_incarnation", queue_get_incarnation, NULL,
-     "The number assigned to this handle when it joined the queue. It is never reused.", NULL},
-    {"_created", queue_get_created, NULL, "Whether this handle created the queue.", NULL},
-    {"_semaphore_name", queue_get_semaphore_name, NULL, "Name of the queue's semaphore.", NULL},
-    {"_is_shutdown", queue_get_is_shutdown, NULL, "Whether _shutdown() was called.", NULL},
-    {"closed", queue_get_closed, NULL, "Whether this handle has been closed.", NULL},
+    {"uuid", queue_get_uuid, nullptr,
+     "The queue's unique identifier as 32 hex digits. The ids of new items start with it.",
+     nullptr},
+    {"_files_uuid", queue_get_files_uuid, nullptr,
+     "The UUID that a queue shares with all its backups.", nullptr},
+    {"path", queue_get_path, nullptr, "Absolute path of the queue's directory.", nullptr},
+    {"_incarnation", queue_get_incarnation, nullptr,
+     "The number assigned to this handle when it joined the queue. It is never reused.", nullptr},
+    {"_created", queue_get_created, nullptr, "Whether this handle created the queue.", nullptr},
+    {"_semaphore_name", queue_get_semaphore_name, nullptr, "Name of the queue's semaphore.",
+     nullptr},
+    {"_is_shutdown", queue_get_is_shutdown, nullptr, "Whether _shutdown() was called.", nullptr},
+    {"closed", queue_get_closed, nullptr, "Whether this handle has been closed.", nullptr},
     {"_cipher", queue_get_cipher, queue_set_cipher,
-     "None, or the FieldCipher that encrypts deduplication keys and failure reasons.", NULL},
+     "None, or the FieldCipher that encrypts deduplication keys and failure reasons.", nullptr},
     {"_encode", queue_get_hook, queue_set_hook,
      "None, or a callable that converts a value to a body.",
      (void *)offsetof(struct queue_object, encode)},
     {"_decode", queue_get_hook, queue_set_hook,
      "None, or the mpqueue.codecs.registry.Decoder that converts a body to a value.",
      (void *)offsetof(struct queue_object, decode)},
-    {NULL, NULL, NULL, NULL, NULL},
+    {},
 };
 
 static PyType_Slot queue_slots[] = {
@@ -670,7 +674,7 @@ static PyType_Slot queue_slots[] = {
     {Py_tp_getset, queue_attributes},
     {Py_mp_length, queue_length},
     {Py_nb_bool, queue_truth},
-    {0, NULL},
+    {},
 };
 
 PyType_Spec queue_spec = {

@@ -91,14 +91,14 @@ static PyObject *stats_dict(PyObject *object, void (*get)(struct mpq_queue *, st
 {
     struct handle *handle = handle_of((struct queue_object *)object);
     if (!handle || handle_join(handle) < 0)
-        return NULL;
+        return nullptr;
     struct mpq_stats stats;
     if (handle->closing)
         stats = handle->last;
     else
         get(handle->queue, &stats);
     if (!control_is_valid(handle))
-        return NULL;
+        return nullptr;
     PyObject *dict =
         fields_dict(stats_fields, sizeof stats_fields / sizeof stats_fields[0], &stats);
     if (dict &&
@@ -130,10 +130,10 @@ PyObject *queue_abandoned_items(PyObject *object, PyObject *argument)
 {
     const uint64_t end = PyLong_AsUnsignedLongLong(argument);
     if (PyErr_Occurred())
-        return NULL;
+        return nullptr;
     struct handle *handle = handle_of((struct queue_object *)object);
     if (!handle || handle_join(handle) < 0)
-        return NULL;
+        return nullptr;
     const uint64_t count = handle->closing ? 0 : mpq_abandoned_items(handle->queue, end);
     return PyLong_FromUnsignedLongLong(count);
 }
@@ -142,13 +142,13 @@ PyObject *queue_members(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct handle *handle = handle_if_open((struct queue_object *)object);
     if (!handle || handle_join(handle) < 0 || !handle_if_open((struct queue_object *)object))
-        return NULL;
+        return nullptr;
     const uint32_t capacity = handle_options(handle).max_members;
     struct mpq_member_info *infos = PyMem_Malloc(capacity * sizeof *infos);
     if (!infos)
         return PyErr_NoMemory();
     const uint32_t count = mpq_members(handle->queue, infos, capacity);
-    PyObject *members = control_is_valid(handle) ? PyList_New(0) : NULL;
+    PyObject *members = control_is_valid(handle) ? PyList_New(0) : nullptr;
     for (uint32_t i = 0; members && i < count; i++) {
         const struct mpq_member_info *info = &infos[i];
         PyObject *command =
@@ -173,7 +173,7 @@ PyObject *queue_members(PyObject *object, PyObject *Py_UNUSED(ignored))
                                     (unsigned long long)info->lock_wait_max_ns,
                                     (unsigned long long)info->flushes,
                                     (unsigned long long)info->flush_ns)
-                    : NULL;
+                    : nullptr;
         if (!member || PyList_Append(members, member) < 0)
             Py_CLEAR(members);
         Py_XDECREF(member);

@@ -67,7 +67,7 @@ int arguments_parse(struct state *state, enum signature_index index, PyObject *c
         return FAIL(PyExc_TypeError, "%s() takes at most %d positional arguments (%zd given)",
                     signature->function, (int)signature->positional, nargs);
     for (Py_ssize_t i = 0; i < signature->total; i++)
-        out[i] = i < nargs ? args[i] : NULL;
+        out[i] = i < nargs ? args[i] : nullptr;
     Py_ssize_t keywords = kwnames ? PyTuple_Size(kwnames) : 0;
     for (Py_ssize_t i = 0; i < keywords; i++) {
         PyObject *name = PyTuple_GetItem(kwnames, i);
@@ -91,10 +91,12 @@ int arguments_parse(struct state *state, enum signature_index index, PyObject *c
  * converting them to a float would ignore their unit. */
 static double seconds_of(PyObject *object)
 {
-    if (PyFloat_Check(object) || PyLong_Check(object) || !PyObject_HasAttrString(object, "dtype"))
-        return PyFloat_AsDouble(object);
+    const bool builtin = PyFloat_Check(object) || PyLong_Check(object);
+    const int has_dtype = builtin ? 0 : PyObject_HasAttrStringWithError(object, "dtype");
+    if (has_dtype <= 0)
+        return has_dtype < 0 ? -1.0 : PyFloat_AsDouble(object);
     PyObject *module = PyImport_ImportModule("mpqueue._util.durations");
-    PyObject *number = module ? PyObject_CallMethod(module, "as_seconds", "(O)", object) : NULL;
+    PyObject *number = module ? PyObject_CallMethod(module, "as_seconds", "(O)", object) : nullptr;
     const double seconds = number ? PyFloat_AsDouble(number) : -1.0;
     Py_XDECREF(number);
     Py_XDECREF(module);

@@ -21,12 +21,10 @@
 #else
 #define FREE_THREADED 0
 #ifndef Py_LIMITED_API
-#define Py_LIMITED_API 0x030B0000
+#define Py_LIMITED_API 0x030E0000
 #endif
 #endif
-#define PY_SSIZE_T_CLEAN
 #include <Python.h>
-#include <structmember.h>
 
 #include <stdio.h>
 #include <string.h>

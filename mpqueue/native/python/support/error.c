@@ -46,7 +46,7 @@ static PyObject *error_named(struct state *state, const char *name, mpq_status s
         reason = error->fstype;
     PyObject *message = PyUnicode_DecodeFSDefault(error->message);
     if (!message)
-        return NULL;
+        return nullptr;
     return PyObject_CallFunction(state->make_error, "sNisLKKKKK", name, message, error->os_errno,
                                  reason, (long long)error->pid,
                                  (unsigned long long)error->generation,
@@ -58,7 +58,7 @@ static PyObject *error_named(struct state *state, const char *name, mpq_status s
 
 PyObject *error_create(struct state *state, mpq_status status, const struct mpq_error *error)
 {
-    const char *name = NULL;
+    const char *name = nullptr;
     if ((size_t)status < sizeof exception_names / sizeof exception_names[0])
         name = exception_names[status];
     return error_named(state, name ? name : "InternalError", status, error);
@@ -70,13 +70,13 @@ PyObject *raise_instance(PyObject *exception)
         PyErr_SetObject((PyObject *)Py_TYPE(exception), exception);
         Py_DECREF(exception);
     }
-    return NULL;
+    return nullptr;
 }
 
 PyObject *error_raise(struct state *state, mpq_status status, const struct mpq_error *error)
 {
     if (status == MPQ_INTERRUPTED && PyErr_Occurred())
-        return NULL;
+        return nullptr;
     return raise_instance(error_create(state, status, error));
 }
 
@@ -97,7 +97,7 @@ static int raise_deferred(void *error)
  * on those exceptions. */
 static bool is_from_signal(PyObject *error)
 {
-    PyObject *attributes = PyObject_GenericGetDict(error, NULL);
+    PyObject *attributes = PyObject_GenericGetDict(error, nullptr);
     const bool found = attributes && PyDict_GetItemString(attributes, "_mpqueue_from_signal");
     Py_XDECREF(attributes);
     PyErr_Clear();
@@ -110,17 +110,13 @@ static bool is_from_signal(PyObject *error)
  * one. */
 static bool defer_interruption(void)
 {
-    PyObject *type, *value, *traceback;
-    PyErr_Fetch(&type, &value, &traceback);
-    PyErr_NormalizeException(&type, &value, &traceback);
+    PyObject *raised = PyErr_GetRaisedException();
     const bool stops =
-        !PyErr_GivenExceptionMatches(value, PyExc_Exception) || is_from_signal(value);
-    if (!stops || !is_main_thread() || Py_AddPendingCall(raise_deferred, value) < 0) {
-        PyErr_Restore(type, value, traceback);
+        !PyErr_GivenExceptionMatches(raised, PyExc_Exception) || is_from_signal(raised);
+    if (!stops || !is_main_thread() || Py_AddPendingCall(raise_deferred, raised) < 0) {
+        PyErr_SetRaisedException(raised);
         return false;
     }
-    Py_XDECREF(type);
-    Py_XDECREF(traceback);
     return true;
 }
 
@@ -143,29 +139,25 @@ int signals_check(void)
 
 PyObject *raise_with_accepted(uint64_t accepted)
 {
-    PyObject *type, *value, *traceback;
-    PyErr_Fetch(&type, &value, &traceback);
-    PyErr_NormalizeException(&type, &value, &traceback);
+    PyObject *raised = PyErr_GetRaisedException();
     PyObject *count = PyLong_FromUnsignedLongLong(accepted);
-    if (!count || PyObject_SetAttrString(value, "accepted", count) < 0)
+    if (!count || PyObject_SetAttrString(raised, "accepted", count) < 0)
         error_ignore();
     Py_XDECREF(count);
-    PyErr_Restore(type, value, traceback);
-    return NULL;
+    PyErr_SetRaisedException(raised);
+    return nullptr;
 }
 
 PyObject *raise_partial_put(uint32_t done, uint32_t count)
 {
-    PyObject *type, *value, *traceback;
-    PyErr_Fetch(&type, &value, &traceback);
-    PyErr_NormalizeException(&type, &value, &traceback);
+    PyObject *raised = PyErr_GetRaisedException();
     if (done < count) {
         PyObject *note = PyUnicode_FromFormat("%u of %u items were already put", done, count);
-        Py_XDECREF(note ? PyObject_CallMethod(value, "add_note", "N", note) : NULL);
+        Py_XDECREF(note ? PyObject_CallMethod(raised, "add_note", "N", note) : nullptr);
         error_ignore();
     }
-    PyErr_Restore(type, value, traceback);
-    return done != 0 ? raise_with_accepted(done) : NULL;
+    PyErr_SetRaisedException(raised);
+    return done != 0 ? raise_with_accepted(done) : nullptr;
 }
 
 PyObject *error_format(struct state *state, mpq_status status, const char *format, ...)
@@ -185,13 +177,7 @@ PyObject *none_or_raise(struct state *state, mpq_status status, const struct mpq
 
 void error_raise_decode(PyObject *decoder, PyObject *item)
 {
-    PyObject *kind, *error, *traceback;
-    PyErr_Fetch(&kind, &error, &traceback);
-    PyErr_NormalizeException(&kind, &error, &traceback);
-    if (traceback)
-        (void)PyException_SetTraceback(error, traceback);
+    PyObject *error = PyErr_GetRaisedException();
     Py_XDECREF(PyObject_CallMethod(decoder, "fail", "OO", item, error));
-    Py_XDECREF(kind);
     Py_XDECREF(error);
-    Py_XDECREF(traceback);
 }

@@ -41,8 +41,8 @@ PyObject *raise_with_accepted(uint64_t accepted);
  * all items were accepted. */
 PyObject *raise_partial_put(uint32_t done, uint32_t count);
 /* Raises the exception for a status with a printf-style message, and returns NULL. */
-PyObject *error_format(struct state *state, mpq_status status, const char *format, ...)
-    __attribute__((format(printf, 3, 4)));
+[[gnu::format(printf, 3, 4)]]
+PyObject *error_format(struct state *state, mpq_status status, const char *format, ...);
 /* Returns None for MPQ_OK. Otherwise behaves like error_raise. */
 PyObject *none_or_raise(struct state *state, mpq_status status, const struct mpq_error *error);
 

@@ -18,11 +18,11 @@
 /* ---- the lock -------------------------------------------------------------------------------- */
 
 static PyMutex mutex;
-static _Thread_local bool held; /* whether this thread's innermost critical section locks `mutex` */
+static thread_local bool held; /* whether this thread's innermost critical section locks `mutex` */
 
 static void section_begin(struct section *section, bool lock)
 {
-    section->unshared = (PyMutex){0};
+    section->unshared = (PyMutex){};
     section->was_held = held;
     /* Do not lock during finalization. No other thread runs then, and a daemon thread may have been
      * stopped forever while it owned the mutex. */
@@ -50,12 +50,12 @@ void section_begin_unlocked(struct section *section)
 static void reset_in_child(void)
 {
     if (!held)
-        mutex = (PyMutex){0};
+        mutex = (PyMutex){};
 }
 
 static void register_fork_handler(void)
 {
-    (void)pthread_atfork(NULL, NULL, reset_in_child);
+    (void)pthread_atfork(nullptr, nullptr, reset_in_child);
 }
 
 /* ---- wrappers -------------------------------------------------------------------------------- */
@@ -154,7 +154,7 @@ static int wrap(const struct pool *pool, void *entry, const char *name)
 static const struct pool *method_pool(int flags)
 {
     if (flags & METH_METHOD)
-        return NULL;
+        return nullptr;
     if (flags & METH_FASTCALL)
         return flags & METH_KEYWORDS ? &fast_keywords : &fast;
     return flags & METH_KEYWORDS ? &ternary : &binary;
@@ -177,7 +177,7 @@ static const struct pool *slot_pool(int slot)
     case Py_sq_item: return &subscripts;
     case Py_bf_getbuffer: return &exporters;
     case Py_tp_dealloc: return &destructors;
-    default: return NULL;
+    default: return nullptr;
     }
 }
 

@@ -37,7 +37,7 @@ static const char *header_utf8(PyObject *string, PyObject *key, size_t *length)
  * with an exception set. */
 static size_t pair_append(uint8_t *buffer, size_t end, PyObject *pair)
 {
-    PyObject *key = NULL, *value = NULL;
+    PyObject *key = nullptr, *value = nullptr;
     if (PyTuple_Check(pair) && PyTuple_Size(pair) == 2) {
         key = PyTuple_GetItem(pair, 0);
         value = PyTuple_GetItem(pair, 1);
@@ -49,7 +49,7 @@ static size_t pair_append(uint8_t *buffer, size_t end, PyObject *pair)
     }
     size_t key_length, value_length;
     const char *key_text = header_utf8(key, key, &key_length);
-    const char *value_text = key_text ? header_utf8(value, key, &value_length) : NULL;
+    const char *value_text = key_text ? header_utf8(value, key, &value_length) : nullptr;
     if (!value_text)
         return 0;
     if (key_length > EXTENSION_MAX || value_length > EXTENSION_MAX ||
@@ -69,12 +69,12 @@ static size_t pair_append(uint8_t *buffer, size_t end, PyObject *pair)
 
 int headers_encode(PyObject *headers, uint8_t **ext, uint16_t *ext_length)
 {
-    *ext = NULL;
+    *ext = nullptr;
     *ext_length = 0;
     /* Copy the pairs to a tuple, because a mapping's items() method may return a list that another
      * thread can change. */
     PyObject *list = PyMapping_Items(headers);
-    PyObject *pairs = list ? PyList_AsTuple(list) : NULL;
+    PyObject *pairs = list ? PyList_AsTuple(list) : nullptr;
     Py_XDECREF(list);
     if (!pairs) {
         if (PyErr_ExceptionMatches(PyExc_AttributeError))
@@ -82,7 +82,7 @@ int headers_encode(PyObject *headers, uint8_t **ext, uint16_t *ext_length)
                          headers);
         return -1;
     }
-    uint8_t *buffer = NULL;
+    uint8_t *buffer = nullptr;
     Py_ssize_t count = PyTuple_Size(pairs);
     if (count == 0)
         goto empty;
@@ -115,7 +115,7 @@ PyObject *headers_decode(const uint8_t *ext, size_t ext_length)
     PyObject *headers = PyDict_New();
     size_t size = 0, at = 0;
     const uint8_t *value =
-        headers ? mpq_extension_find(ext, ext_length, MPQ_EXT_HEADERS, &size) : NULL;
+        headers ? mpq_extension_find(ext, ext_length, MPQ_EXT_HEADERS, &size) : nullptr;
     while (value && at + 4 <= size) {
         size_t key_length = get_u16(value + at), value_length = get_u16(value + at + 2);
         if (at + 4 + key_length + value_length > size)

@@ -20,7 +20,7 @@ static void update_key(void)
  * because os.register_at_fork() would miss a fork by a C program that embeds Python. */
 static void cache_key(void)
 {
-    if (pthread_atfork(NULL, NULL, update_key) == 0)
+    if (pthread_atfork(nullptr, nullptr, update_key) == 0)
         update_key();
 }
 
@@ -34,7 +34,7 @@ uint64_t process_key(void)
 uint64_t thread_key(void)
 {
     static _Atomic uint64_t next_key = 1;
-    static _Thread_local uint64_t key;
+    static thread_local uint64_t key;
     if (key == 0)
         key = atomic_fetch_add_explicit(&next_key, 1, memory_order_relaxed);
     return key;

@@ -23,20 +23,21 @@ PyObject *module_create_semaphore(PyObject *Py_UNUSED(module), PyObject *args)
     const char *name;
     unsigned mode;
     if (!PyArg_ParseTuple(args, "sI:create_semaphore", &name, &mode))
-        return NULL;
+        return nullptr;
     return open_and_close(name, O_CREAT, mode);
 }
 
 PyObject *module_check_semaphore(PyObject *Py_UNUSED(module), PyObject *args)
 {
     const char *name;
-    return PyArg_ParseTuple(args, "s:check_semaphore", &name) ? open_and_close(name, 0, 0) : NULL;
+    return PyArg_ParseTuple(args, "s:check_semaphore", &name) ? open_and_close(name, 0, 0)
+                                                              : nullptr;
 }
 
 PyObject *module_unlink_semaphore(PyObject *Py_UNUSED(module), PyObject *args)
 {
     const char *name;
     if (!PyArg_ParseTuple(args, "s:unlink_semaphore", &name))
-        return NULL;
+        return nullptr;
     return sem_unlink(name) == 0 ? Py_NewRef(Py_None) : PyErr_SetFromErrno(PyExc_OSError);
 }

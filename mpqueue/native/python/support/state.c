@@ -7,30 +7,22 @@
 
 #include <stdarg.h>
 
-const PyModuleDef *state_definition;
+PyModuleDef *state_definition;
 
 struct state *state_of(PyTypeObject *type)
 {
-    /* A Python subclass has no module state, so search its bases for one of this module's types. */
-    for (; type; type = PyType_GetSlot(type, Py_tp_base)) {
-        PyObject *module = PyType_GetModule(type);
-        if (!module)
-            PyErr_Clear();
-        else if (PyModule_GetDef(module) == state_definition)
-            return PyModule_GetState(module);
-    }
-    PyErr_SetString(PyExc_TypeError, "the class must derive from an mpqueue type");
-    return NULL;
+    PyObject *module = PyType_GetModuleByDef(type, state_definition);
+    return module ? PyModule_GetState(module) : nullptr;
 }
 
 PyObject *function_import(PyObject **cache, const char *module_name, const char *name)
 {
     if (!*cache) {
         PyObject *module = PyImport_ImportModule(module_name);
-        PyObject *function = module ? PyObject_GetAttrString(module, name) : NULL;
+        PyObject *function = module ? PyObject_GetAttrString(module, name) : nullptr;
         Py_XDECREF(module);
         if (!function)
-            return NULL;
+            return nullptr;
         field_replace(cache, function);
     }
     return *cache;
@@ -38,13 +30,13 @@ PyObject *function_import(PyObject **cache, const char *module_name, const char 
 
 PyObject *function_call(const char *module_name, const char *name, const char *format, ...)
 {
-    PyObject *function = NULL;
+    PyObject *function = nullptr;
     va_list values;
     va_start(values, format);
     PyObject *args =
-        function_import(&function, module_name, name) ? Py_VaBuildValue(format, values) : NULL;
+        function_import(&function, module_name, name) ? Py_VaBuildValue(format, values) : nullptr;
     va_end(values);
-    PyObject *result = args ? PyObject_CallObject(function, args) : NULL;
+    PyObject *result = args ? PyObject_CallObject(function, args) : nullptr;
     Py_XDECREF(args);
     Py_XDECREF(function);
     return result;

@@ -65,6 +65,6 @@ PyObject *function_import(PyObject **cache, const char *module_name, const char 
 PyObject *function_call(const char *module_name, const char *name, const char *format, ...);
 /* The module definition, which state_of() uses to recognize the types of this extension.
  * PyInit__native() sets it. */
-extern const PyModuleDef *state_definition;
+extern PyModuleDef *state_definition;
 
 #endif
