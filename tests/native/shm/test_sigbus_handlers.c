@@ -280,6 +280,9 @@ static void grow_stack(void)
 static void handler_cycle(void)
 {
     grow_stack();
+    /* AddressSanitizer installs an alternate signal stack, which can be too small for the nested
+     * signal frames that it takes to detect the cycle. */
+    CHECK(sigaltstack(&(stack_t){.ss_flags = SS_DISABLE}, nullptr) == 0);
     (void)open_queue(&args);
     displace(0);
     (void)open_queue(&args);
