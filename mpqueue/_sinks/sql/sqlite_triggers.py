@@ -13,8 +13,6 @@ I3  Rows are copied from the table, not from NEW, which may be outdated. With I2
     the table at the end of each statement, regardless of the order in which the triggers fire.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sqlite3
@@ -219,7 +217,11 @@ class _Mirror:
             conflicts.append(_match(key, names, values))
 
         def delete(keys: list[str], condition: str) -> list[str]:
-            sql = f"DELETE FROM {mirror} WHERE ({' OR '.join(keys + conflicts)}) AND {condition}"
+            # Look up each key separately. Recent versions of SQLite, such as 3.54, scan the whole
+            # mirror for an OR whose terms have COLLATE clauses.
+            lookups = (f"SELECT mpqueue_id FROM {mirror} WHERE {key}" for key in keys + conflicts)
+            ids = " UNION ALL ".join(lookups)
+            sql = f"DELETE FROM {mirror} WHERE mpqueue_id IN ({ids}) AND {condition}"
             if not conflicts:
                 return [sql]
             # Copy NEW into the candidate table, and evaluate the index expressions on that copy.
