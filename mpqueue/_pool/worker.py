@@ -1,7 +1,5 @@
 """A worker process, as the supervisor sees it."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math
@@ -9,8 +7,11 @@ import multiprocessing.process
 import os
 import select
 import signal
+import threading
 import time
+import warnings
 import weakref
+from collections.abc import Iterator
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from traceback import walk_tb
@@ -73,6 +74,23 @@ def _close_launch_pipes(error: BaseException) -> None:
                         os.close(variables[write])
 
 
+@contextlib.contextmanager
+def _ignore_native_threads(start_method: str) -> Iterator[None]:
+    """Suppress Python's warning about fork() if the application has no other Python thread.
+
+    The queue's native threads trigger that warning, although they are safe to fork with. Under
+    `-W error`, Python 3.15 would raise it and stop the pool.
+    """
+    if start_method != "fork" or threading.active_count() > 1:
+        yield
+        return
+    with warnings.catch_warnings():
+        # The worker inherits this filter. The process ID keeps it from matching a job's own forks.
+        message = rf"This process \(pid={os.getpid()}\) is multi-threaded"
+        warnings.filterwarnings("ignore", message, DeprecationWarning)
+        yield
+
+
 @dataclass
 class Slot:
     """A place for one worker, which is refilled whenever that worker ends."""
@@ -119,7 +137,7 @@ class Worker(Child):
             _processes.add(self._process)
             # A forked worker keeps the pool's signal handlers until it has installed its own.
             # Otherwise, a termination signal could kill it while it is starting.
-            with fork_signals.inherited():
+            with fork_signals.inherited(), _ignore_native_threads(method):
                 self._process.start()
         except BaseException as error:
             _close_launch_pipes(error)
