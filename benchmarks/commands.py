@@ -6,8 +6,6 @@ convert the same records between dicts and JSON lines in a file. Their startup t
 subtracting the time of a run with few items. The queues have the default durability.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -4,8 +4,6 @@ The counts come from /proc/diskstats. They include the filesystem journal, segme
 writes that other processes make to the same device.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator, Sequence

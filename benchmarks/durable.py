@@ -1,7 +1,5 @@
 """Compare the sync and group policies with plain file writes and with other disk-based queues."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import harness

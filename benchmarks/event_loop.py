@@ -4,8 +4,6 @@ The tasks ack 100-byte items and never await anything else. Beside them, one tas
 a time. The tasks are idle when the items arrive, or they start on an existing backlog.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ through an empty one in alternating rounds, and the rates and bytes written are 
 have default options, and items are put in batches of 1,000.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import subprocess

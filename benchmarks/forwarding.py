@@ -19,8 +19,6 @@ date, so that no round pays for the previous one.
 The benchmark takes about four minutes on an idle machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -49,7 +47,7 @@ Batches = Sequence[list[bytes]]
 class _Client(systems.System):
     """A broker's own client library."""
 
-    def send(self, batches: Batches) -> Generator[None, None, None]:
+    def send(self, batches: Batches) -> Generator[None]:
         """Yield once after the setup, which is not timed, and then after each confirmed batch."""
         raise NotImplementedError
 
@@ -61,7 +59,7 @@ class _Redis(_Client):
     def __init__(self, connect: Callable[[], Any]) -> None:
         self._connect = connect
 
-    def send(self, batches: Batches) -> Generator[None, None, None]:
+    def send(self, batches: Batches) -> Generator[None]:
         with self._connect() as client:
             client.delete("direct")
             yield
@@ -103,7 +101,7 @@ class _Postgres(_Client):
                     time.sleep(0.01)
                 standby.execute("CHECKPOINT")
 
-    def send(self, batches: Batches) -> Generator[None, None, None]:
+    def send(self, batches: Batches) -> Generator[None]:
         self._reset()
         yield
         with load("psycopg").connect(self._url) as connection:
@@ -127,7 +125,7 @@ class _Nats(_Client):
     def __init__(self, urls: list[str]) -> None:
         self._urls = urls
 
-    def send(self, batches: Batches) -> Generator[None, None, None]:
+    def send(self, batches: Batches) -> Generator[None]:
         with asyncio.Runner() as runner:
             client = runner.run(load("nats").connect(self._urls))
             stream, run = client.jetstream(), uuid.uuid4().hex
@@ -203,7 +201,7 @@ def _nats_servers() -> Iterator[Deployment]:
         yield "nats-cluster", url, _Nats([url])
 
 
-def _servers() -> Generator[Deployment, None, None]:
+def _servers() -> Generator[Deployment]:
     """Run each installed deployment in turn."""
     yield from _redis_servers()
     yield from _postgres_servers()

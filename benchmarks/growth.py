@@ -3,8 +3,6 @@
 The cases alternate within each round. A ratio of 1 means that there is no slowdown.
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ slowdown of the machine affects all of them. Ratios are computed within each rou
 a median with the minimum and maximum.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import json
@@ -101,7 +99,7 @@ def _commit() -> str:
     command = ["git", "rev-parse", "--short", "HEAD"]
     try:
         return subprocess.check_output(command, cwd=ROOT, text=True).strip()
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "unknown"
 
 

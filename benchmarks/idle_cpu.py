@@ -1,7 +1,5 @@
 """Measure the CPU usage of a consumer that is blocked in reserve() for ten seconds."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

@@ -3,8 +3,6 @@
 Each loop runs with two item counts. Subtracting the results removes the cost of startup and exit.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -5,8 +5,6 @@ The first write to a preallocated block costs a journal commit, so a new queue i
 The filesystems are created on loop devices, which needs root, mkfs.ext4 and mkfs.xfs.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -3,8 +3,6 @@
 Every queue is new and has default options apart from its durability policy.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import time

@@ -4,8 +4,6 @@ A producer sends timestamps alternately through the queue and through a pipe. It
 one so that the consumer blocks. The test is then repeated with one CPU-bound process per core.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import statistics

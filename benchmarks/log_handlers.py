@@ -9,8 +9,6 @@ In the second comparison, each listener writes a backlog to a FileHandler. The s
 records are already pickled and wait in a multiprocessing.Queue, which another process keeps full.
 """
 
-from __future__ import annotations
-
 import logging
 import logging.handlers
 import os

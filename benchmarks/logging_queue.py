@@ -4,8 +4,6 @@ The standard classes communicate through a multiprocessing.Queue. Each log recor
 and the listener's handler discards it.
 """
 
-from __future__ import annotations
-
 import logging
 import logging.handlers
 import multiprocessing

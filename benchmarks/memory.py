@@ -4,8 +4,6 @@ Only anonymous memory is counted, because mapped segments are part of the page c
 reserved with reserve_array(), which neither creates an object per item nor copies the bodies.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Compare put, reserve and ack in a single process with queue.SimpleQueue."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import harness

@@ -8,8 +8,6 @@ other items. The first recovery here measures unflushed items. It flushes them, 
 recovery measures flushed items.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -9,8 +9,6 @@ The results are written to results/overview.json, or to the --json file, with an
 it. A run takes less than a minute on an idle machine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Draw benchmark reports as charts."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from pathlib import Path
 

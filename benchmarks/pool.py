@@ -7,8 +7,6 @@ the task queues are timed only until their last job begins. The task queues stor
 not flush each job to disk.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextlib
 import shutil

@@ -7,8 +7,6 @@ It does not include overview.py, pool.py, forwarding.py, stores.py or logging_qu
 To run one benchmark without changing the stored results, run its script, such as latency.py.
 """
 
-from __future__ import annotations
-
 import json
 import platform
 import re

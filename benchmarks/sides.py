@@ -4,8 +4,6 @@ One process alternately puts and consumes 10,000 items of 100 bytes, so neither 
 data stays in the CPU cache.
 """
 
-from __future__ import annotations
-
 import timeit
 from collections.abc import Sequence
 

@@ -8,8 +8,6 @@ with durability "none" shows the overhead of StoreQueue itself.
 same machine, date and commit, so the cases can be measured in several runs.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

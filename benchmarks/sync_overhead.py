@@ -5,8 +5,6 @@ process and alternate every few milliseconds. "store + msync" is the lower bound
 queue.
 """
 
-from __future__ import annotations
-
 import itertools
 import mmap
 import os

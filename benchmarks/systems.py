@@ -5,8 +5,6 @@ the measured loop, and then cleans up. The loops are written out for each system
 call is included in the time. Item bodies are 100 bytes by default.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import multiprocessing

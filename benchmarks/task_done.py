@@ -4,8 +4,6 @@ The first comparison drains a backlog of 100-byte items in one process, under th
 The second sends pickled dicts from one process to another.
 """
 
-from __future__ import annotations
-
 import pickle
 import time
 from collections.abc import Callable, Iterator, Sequence

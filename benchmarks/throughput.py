@@ -4,8 +4,6 @@ The backlog is limited to about 100,000 items for mpqueue (four 4 MiB segments),
 high-water mark of each pyzmq socket.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Measure the cost of many threads that wait for items, or producers that wait for space."""
 
-from __future__ import annotations
-
 import multiprocessing
 import threading
 import time

@@ -16,7 +16,7 @@ myst_heading_anchors = 3  # Links to headings work both in the site and in a sou
 
 autodoc_member_order = "bysource"
 autodoc_default_options = {"members": True}
-autodoc_mock_imports = ["django"]  # Django 6 cannot be installed on Python 3.11.
+autodoc_mock_imports = ["django"]  # The docs extra does not install Django.
 maximum_signature_line_length = 100
 toc_object_entries_show_parents = "hide"
 

@@ -4,8 +4,6 @@ Importing this module installs process-wide SIGINT and SIGTERM handlers, so libr
 import it. The handlers exit without a traceback if a signal arrives during startup or shutdown.
 """
 
-from __future__ import annotations
-
 import _signal  # The `signal` wrapper imports `enum`, which would delay installing the handlers.
 import os
 import sys

@@ -1,18 +1,13 @@
 """Types of the private C extension. Its public methods are inherited by the mpqueue classes."""
 
-import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Buffer, Callable, Iterable, Iterator, Mapping
 from types import CodeType, GenericAlias, TracebackType
-from typing import Any, Final, Generic, Literal, NoReturn, Self, SupportsIndex, final, overload
+from typing import Any, Final, Literal, NoReturn, Self, SupportsIndex, final, overload
 
 from numpy.typing import DTypeLike, NDArray
-from typing_extensions import Buffer, TypeVar, disjoint_base
+from typing_extensions import disjoint_base
 
 from mpqueue.exceptions import Corrupt
-
-_T = TypeVar("_T", default=bytes)
-_R = TypeVar("_R", bound=Reserved)
-_T_co = TypeVar("_T_co", default=bytes, covariant=True)
 
 DEBUG: Final[bool]
 EVENT_LOSS: Final[int]
@@ -33,8 +28,8 @@ def repair(
     path: bytes, dry_run: bool = False, /
 ) -> tuple[int, int, int, int, int, int, bool, bool]: ...
 def read_meta(path: bytes, /) -> tuple[str, str, tuple[tuple[int, bytes], ...], bytes]: ...
-def bodies_of(
-    items: Iterable[_T], encode: Callable[[_T], object] | None, /
+def bodies_of[T](
+    items: Iterable[T], encode: Callable[[T], object] | None, /
 ) -> tuple[bytes, ...]: ...
 def body_of(item: object, /) -> bytes: ...
 def create_semaphore(name: str, mode: int, /) -> None: ...
@@ -78,8 +73,8 @@ class FastMethod:
     def __get__(self, instance: object, owner: type | None = None, /) -> Any: ...
 
 @disjoint_base
-class Queue(Generic[_T]):
-    _encode: Callable[[_T], Buffer] | None
+class Queue[T = bytes]:
+    _encode: Callable[[T], Buffer] | None
     _cipher: Any
     _decode: Any  # None or a codecs.registry.Decoder.
     def __init__(
@@ -130,7 +125,7 @@ class Queue(Generic[_T]):
     @overload
     def put(
         self,
-        item: _T,
+        item: T,
         block: bool = True,
         timeout: float | None = None,
         *,
@@ -142,7 +137,7 @@ class Queue(Generic[_T]):
     @overload
     def put(
         self,
-        item: _T,
+        item: T,
         block: bool = True,
         timeout: float | None = None,
         *,
@@ -174,7 +169,7 @@ class Queue(Generic[_T]):
     @overload
     def put_nowait(
         self,
-        item: _T,
+        item: T,
         *,
         on_full: Literal["raise"] = "raise",
         headers: Mapping[str, str] | None = None,
@@ -184,7 +179,7 @@ class Queue(Generic[_T]):
     @overload
     def put_nowait(
         self,
-        item: _T,
+        item: T,
         *,
         on_full: Literal["drop"],
         headers: Mapping[str, str] | None = None,
@@ -227,7 +222,7 @@ class Queue(Generic[_T]):
     @overload
     def put_many(
         self,
-        items: Iterable[_T],
+        items: Iterable[T],
         *,
         atomic: Literal[True] = True,
         block: bool = True,
@@ -238,7 +233,7 @@ class Queue(Generic[_T]):
     @overload
     def put_many(
         self,
-        items: Iterable[_T],
+        items: Iterable[T],
         *,
         atomic: Literal[False],
         block: bool = True,
@@ -249,7 +244,7 @@ class Queue(Generic[_T]):
     @overload
     def put_many(
         self,
-        items: Iterable[_T],
+        items: Iterable[T],
         *,
         atomic: bool = True,
         block: bool = True,
@@ -281,7 +276,7 @@ class Queue(Generic[_T]):
     def unseal(self) -> None: ...
     def _running_blocks(self) -> set[int]: ...
     def _set_tasks(self, tasks: FastTasks | None, /) -> None: ...
-    def _share(self, other: Queue[_T], /) -> None: ...
+    def _share(self, other: Queue[T], /) -> None: ...
     def _producer_blocked(self) -> bool: ...
     def _shutdown(self, immediate: bool, /) -> None: ...
     def close(self) -> None: ...
@@ -348,26 +343,26 @@ class Queue(Generic[_T]):
     def __class_getitem__(cls, item: Any, /) -> GenericAlias: ...
 
 @disjoint_base
-class Consumer(Generic[_T]):
+class Consumer[T = bytes]:
     on_loss: Callable[[Corrupt], object] | None
     def __init__(
         self,
-        queue: Queue[_T],
+        queue: Queue[T],
         wait: float | None = None,
         views: bool = False,
         on_loss: Callable[[Corrupt], object] | None = None,
-        item_type: type[Item[_T]] = ...,
+        item_type: type[Item[T]] = ...,
     ) -> None: ...
     @property
-    def queue(self) -> Queue[_T]: ...
+    def queue(self) -> Queue[T]: ...
     @property
     def views(self) -> bool: ...
     @property
     def closed(self) -> bool: ...
     @overload
-    def reserve(self, timeout: None = None) -> Item[_T]: ...
+    def reserve(self, timeout: None = None) -> Item[T]: ...
     @overload
-    def reserve(self, timeout: float | None) -> Item[_T] | None: ...
+    def reserve(self, timeout: float | None) -> Item[T] | None: ...
     def reserve_many(
         self,
         n: int,
@@ -375,25 +370,27 @@ class Consumer(Generic[_T]):
         max_bytes: int | None = None,
         linger: float = 0,
         timeout: float | None = None,
-    ) -> list[Item[_T]]: ...
-    def _reserve_buffer(
-        self, type: type[_R], n: int, max_bytes: int, linger: float, timeout: float | None, /
-    ) -> _R: ...
-    def _reserve_run(self, type: type[_R], n: int, length: int, timeout: float | None, /) -> _R: ...
+    ) -> list[Item[T]]: ...
+    def _reserve_buffer[R: Reserved](
+        self, type: type[R], n: int, max_bytes: int, linger: float, timeout: float | None, /
+    ) -> R: ...
+    def _reserve_run[R: Reserved](
+        self, type: type[R], n: int, length: int, timeout: float | None, /
+    ) -> R: ...
     @overload
-    def take(self, timeout: None = None) -> Item[_T]: ...
+    def take(self, timeout: None = None) -> Item[T]: ...
     @overload
-    def take(self, timeout: float | None) -> Item[_T] | None: ...
-    def peek(self) -> Item[_T] | None: ...
+    def take(self, timeout: float | None) -> Item[T] | None: ...
+    def peek(self) -> Item[T] | None: ...
     def wait(self, timeout: float | None = None) -> bool: ...
-    def ack(self, item: Item[_T], *, durable: bool = False) -> None: ...
-    def ack_many(self, items: Iterable[Item[_T]], *, durable: bool = False) -> None: ...
+    def ack(self, item: Item[T], *, durable: bool = False) -> None: ...
+    def ack_many(self, items: Iterable[Item[T]], *, durable: bool = False) -> None: ...
     def nack(
-        self, item: Item[_T], delay: float | None = None, *, reason: str | None = None
+        self, item: Item[T], delay: float | None = None, *, reason: str | None = None
     ) -> None: ...
-    def requeue(self, item: Item[_T], /) -> None: ...
+    def requeue(self, item: Item[T], /) -> None: ...
     def next_delay(self) -> float | None: ...
-    def peek_many(self, n: int, /) -> list[Item[_T]]: ...
+    def peek_many(self, n: int, /) -> list[Item[T]]: ...
     def _discard_until(self, seq: int, /) -> int: ...
     def _at_end(self) -> bool: ...
     def _supervise(self, max_attempts: int, /) -> None: ...
@@ -401,16 +398,14 @@ class Consumer(Generic[_T]):
     def _set_unfinished(self, count: int, /) -> None: ...
     def _acks_wait(self) -> bool: ...
     def _end_seq(self) -> int: ...
-    def _reserve_range(
-        self, first: int, end: int, /
-    ) -> tuple[Item[_T] | None, int, bool, bool]: ...
+    def _reserve_range(self, first: int, end: int, /) -> tuple[Item[T] | None, int, bool, bool]: ...
     def _report_losses(self) -> None: ...
-    def _owns(self, item: Item[_T], /) -> bool: ...
+    def _owns(self, item: Item[T], /) -> bool: ...
     def _redrive(
-        self, items: tuple[Item[_T], ...], queue: Queue[_T], timeout: float | None = 0, /
+        self, items: tuple[Item[T], ...], queue: Queue[T], timeout: float | None = 0, /
     ) -> int: ...
-    def _redrive_next(self, seq: int, /) -> Item[_T] | None: ...
-    def _redrive_skip(self, item: Item[_T], /) -> None: ...
+    def _redrive_next(self, seq: int, /) -> Item[T] | None: ...
+    def _redrive_skip(self, item: Item[T], /) -> None: ...
     def rewind(self) -> tuple[int, int]: ...
     def checkpoint(self) -> None: ...
     def fileno(self) -> int: ...
@@ -418,7 +413,7 @@ class Consumer(Generic[_T]):
     def __class_getitem__(cls, item: Any, /) -> GenericAlias: ...
 
 @disjoint_base
-class Item(Generic[_T_co]):
+class Item[T = bytes]:
     _on_drop: Callable[[int], bool]
     _blocks: int
     @property
@@ -436,7 +431,7 @@ class Item(Generic[_T_co]):
         """The stored bytes. With views=True, this is a read-only memoryview at run time."""
 
     @property
-    def value(self) -> _T_co:
+    def value(self) -> T:
         """The decoded body if the queue has a codec, otherwise the body itself."""
 
     @property
@@ -489,7 +484,7 @@ class Item(Generic[_T_co]):
     def __class_getitem__(cls, item: Any, /) -> GenericAlias: ...
 
 @disjoint_base
-class TypedItem(Item[_T_co]):
+class TypedItem[T = bytes](Item[T]):
     """An item from a queue with a codec. Its `value` is decoded on first access."""
 
 @final
@@ -536,5 +531,4 @@ class Reserved:
 
 @final
 class View:
-    if sys.version_info >= (3, 12):
-        def __buffer__(self, flags: int, /) -> memoryview: ...
+    def __buffer__(self, flags: int, /) -> memoryview: ...

@@ -5,20 +5,11 @@ be pickled with their attributes, so they pass through process pools. Other oper
 such as EACCES and EMFILE, are raised as plain OSError.
 """
 
-from __future__ import annotations
-
 import errno as _errno
 import queue as _queue
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import mpqueue
-
-if TYPE_CHECKING:
-
-    class _ShutDown(Exception):
-        """Placeholder for `queue.ShutDown`, which was added in Python 3.13."""
-else:
-    _ShutDown = getattr(_queue, "ShutDown", Exception)
 
 __all__ = [
     "Closed",
@@ -94,11 +85,11 @@ class Closed(MpqueueError, ValueError):
     """
 
 
-class Sealed(MpqueueError, _ShutDown):
+class Sealed(MpqueueError, _queue.ShutDown):
     """The queue accepts no more puts, because `seal()` or the handle's `shutdown()` was called.
 
     Puts raise this immediately. A consumer gets it once the queue is drained, or at once after
-    `shutdown(immediate=True)`. From Python 3.13 on, it is a subclass of `queue.ShutDown`.
+    `shutdown(immediate=True)`. It is a subclass of `queue.ShutDown`.
     """
 
 

@@ -25,8 +25,6 @@ A *duplicate* is an item that is redelivered after its effect was committed, or 
 # I5  In the application's transaction, the row of a new item is accessed only through upserts. A
 #     SELECT or UPDATE would take predicate locks, which make serializable transactions conflict.
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib
@@ -37,7 +35,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from types import FrameType
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 from mpqueue._checks import uncommitted, unwinding
 from mpqueue._checks.block_resources import before_commit
@@ -77,7 +75,6 @@ from mpqueue.pipeline import _CHECK, _digest, _once_id, _stored_headers, identit
 
 __all__ = ["DatabaseRolledBack", "Inbox", "TransactionError", "WeakDurability"]
 
-T = TypeVar("T")
 
 _KEEP_S = 7 * 86400.0
 _PRUNE_EVERY = 1000
@@ -345,7 +342,7 @@ class Inbox:
             finish()
 
     @contextlib.contextmanager
-    def once_many(self, items: Iterable[Item[T]]) -> Iterator[list[Item[T]]]:
+    def once_many[T](self, items: Iterable[Item[T]]) -> Iterator[list[Item[T]]]:
         """Process several items in one transaction, as `once()` does for a single item.
 
         Args:
@@ -436,14 +433,14 @@ class Inbox:
             elif not item._rejected:
                 self._ack(item)
 
-    def _prune_if_due(self, batch: list[Item[T]]) -> None:
+    def _prune_if_due[T](self, batch: list[Item[T]]) -> None:
         if len(self._acked) >= _PRUNE_EVERY or any(one.seq % _PRUNE_SEQ == 0 for one in batch):
             # After a failed flush, acks cannot be made durable. Acked items may then be
             # redelivered, so their rows must stay in the inbox table.
             with contextlib.suppress(Poisoned):
                 self.prune()
 
-    def _insert_rows(self, batch: list[Item[T]], fresh: dict[str, Item[T]]) -> None:
+    def _insert_rows[T](self, batch: list[Item[T]], fresh: dict[str, Item[T]]) -> None:
         """Insert an inbox row for each item in `batch` that was not processed before.
 
         Each such item is added to `fresh`, under the key `identity(item)`. A duplicate is
@@ -469,7 +466,7 @@ class Inbox:
                 self._refuse_second_block(item, marked_at)
 
     @contextlib.contextmanager
-    def _transaction(self, batch: list[Item[T]], fresh: dict[str, Item[T]]) -> Iterator[None]:
+    def _transaction[T](self, batch: list[Item[T]], fresh: dict[str, Item[T]]) -> Iterator[None]:
         """Run the block in a transaction, and call `_complete(batch, fresh)` before the commit.
 
         Inside the block, acking an item of `batch` raises an error.
@@ -603,7 +600,7 @@ class Inbox:
             reason,
         )
 
-    def _complete(self, batch: list[Item[T]], fresh: dict[str, Item[T]]) -> None:
+    def _complete[T](self, batch: list[Item[T]], fresh: dict[str, Item[T]]) -> None:
         """Just before the commit, record in the inbox table that the items were fully processed.
 
         `batch` has the transaction's items. `fresh` has those that are not duplicates, and only
@@ -630,7 +627,7 @@ class Inbox:
         rows = [(*self._key(item), _seq_column(item, queue), now) for item in fresh.values()]
         self._database.run_many(sql, rows)
 
-    def _require_reserved(self, batch: list[Item[T]]) -> None:
+    def _require_reserved[T](self, batch: list[Item[T]]) -> None:
         """Raise if an item is no longer in flight, or if the items' consumer is closed.
 
         In both cases, another delivery may have processed the item.
@@ -693,7 +690,7 @@ class Inbox:
         expired = []
         try:
             expired = self._expired(cutoff)
-        except (NotAQueue, QueueInUse):
+        except NotAQueue, QueueInUse:
             pass  # The queue was renamed or is too busy to scan, so leave the rows for later.
         except (MpqueueError, OSError) as error:  # Unreadable dead letters must not stop the inbox.
             log.warn_rarely(
@@ -745,7 +742,7 @@ class Inbox:
     def _has_dead_letters(self) -> bool:
         try:
             return len(self._dead_letters()) > 0
-        except (MpqueueError, OSError):
+        except MpqueueError, OSError:
             return True
 
     def _expired(self, cutoff: float) -> list[str]:

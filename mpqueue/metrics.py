@@ -9,8 +9,6 @@ Example:
     >>> print(metrics.render(["spool"]))  # doctest: +SKIP
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -13,8 +13,6 @@ Example:
     ...     work(item.body)
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import sys

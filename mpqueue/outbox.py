@@ -15,8 +15,6 @@ stores the reason in the row's `refused` column and skips the row from then on.
 # I4  Rows are put in id order. This is commit order, except among concurrent PostgreSQL
 #     transactions.
 
-from __future__ import annotations
-
 import json
 import math
 import time

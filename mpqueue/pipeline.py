@@ -12,8 +12,6 @@ application copies both headers to a different item, the hash no longer matches.
 ignored, so the new item is not mistaken for a duplicate.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import json

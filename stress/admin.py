@@ -1,7 +1,5 @@
 """The administrator of the storm: redrives dead letters and changes options."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import time

@@ -4,8 +4,6 @@ Each child is forked from the controller, which has no queue open, and gets its 
 The controller is a subreaper, so it can also wait for orphaned grandchildren.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

@@ -5,8 +5,6 @@ wait. It occasionally forks a child that can briefly outlive it. That child must
 consumer role nor be able to settle its parent's items.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os
@@ -106,7 +104,7 @@ def _fail(consumer: Any, item: Any, choices: random.Random, scenario: Scenario) 
     with contextlib.suppress(*([mpqueue.StaleItem] if scenario.uses("leases") else [])):
         try:
             choices.choice(ways)()
-        except (mpqueue.Full, mpqueue.NoSpace, mpqueue.LockTimeout):
+        except mpqueue.Full, mpqueue.NoSpace, mpqueue.LockTimeout:
             item.nack(delay)
     if scenario.uses("leases"):
         return EXPIRY_SECONDS
@@ -194,6 +192,6 @@ def run(queue: str, ledger_path: Path, number: int, scenario: Scenario) -> None:
                 _fork_child(q, held)
             if len(held) > 100 or not items or choices.random() < 0.7:
                 _settle(consumer, ledger, held, choices, scenario)
-    except (mpqueue.Sealed, _Stop):
+    except mpqueue.Sealed, _Stop:
         signals.waiting = signals.reserving = False
     q.close()

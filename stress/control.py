@@ -1,7 +1,5 @@
 """Read a queue's shared memory to find the current owner of the header lock."""
 
-from __future__ import annotations
-
 import mmap
 import struct
 from pathlib import Path

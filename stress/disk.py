@@ -1,7 +1,5 @@
 """A filesystem that can be made full: a tmpfs that only this process and its children see."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os
@@ -9,11 +7,8 @@ import shutil
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import mpqueue
-
-T = TypeVar("T")
 
 _CLONE_NEWNS, _CLONE_NEWUSER = 0x20000, 0x10000000
 _MS_REMOUNT, _MS_REC, _MS_PRIVATE = 0x20, 0x4000, 0x40000
@@ -26,7 +21,7 @@ def _check(result: int) -> None:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
-def retry_while_full(call: Callable[[], T]) -> T:
+def retry_while_full[T](call: Callable[[], T]) -> T:
     """Repeat a call until the disk has enough space for it."""
     while True:
         try:

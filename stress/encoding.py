@@ -1,7 +1,5 @@
 """The codec of a storm's queue, and the check that an encrypted queue stores no plaintext."""
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ files in the queue directory. It compares the medians of the two halves of a run
 peaks are ignored. SLACK allows for one or two additional segments.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Set
 from pathlib import Path
@@ -28,7 +26,7 @@ def sample(pid: int, queue: Path) -> dict[str, int]:
             "mappings": count_mappings((process / "maps").read_text(), segments),
             "resident KiB": int(status.partition("VmRSS:")[2].split()[0]),
         }
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return {}
 
 

@@ -24,8 +24,6 @@ Readers ignore a truncated line.
 Times are CLOCK_MONOTONIC in nanoseconds, which all processes share.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

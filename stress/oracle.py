@@ -6,8 +6,6 @@ nacked, dead-lettered or in flight during a kill must be delivered again. No fea
 Usage: python stress/oracle.py LEDGERS SEED
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from bisect import bisect_right

@@ -4,8 +4,6 @@ A body has the form ``producer SPACE n SPACE filler``. It can contain any byte e
 it can also be sent through ``mpqueue put --lines``. The filler repeats SECRET at short intervals.
 """
 
-from __future__ import annotations
-
 import random
 
 # One size distribution per kind of producer, as (cumulative percentage, size limit in bytes).

@@ -16,8 +16,6 @@ The queue delays or dead-letters an item by storing a copy and then acking the o
 of a supervisor can therefore duplicate one item, but only an item that has failed an attempt.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from dataclasses import dataclass, field

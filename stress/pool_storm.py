@@ -1,6 +1,6 @@
 """Stress-test the worker pool behind a Django site, by killing its processes at random.
 
-Run this with `stress/run.sh pool`. It needs Python 3.12, Django and gunicorn.
+Run this with `stress/run.sh pool`. It needs Django and gunicorn.
 
 Clients post jobs to the site in website/, which runs under gunicorn and enqueues them as Django
 tasks. `manage.py mpqueue_work` runs the tasks, while a second supervisor stands by. The storm sends
@@ -9,8 +9,6 @@ pool_oracle.py then accounts for every job. No process of a pool may outlive its
 
 The seed selects the faults, but a replay does not reproduce their timing.
 """
-
-from __future__ import annotations
 
 import argparse
 import contextlib
@@ -308,8 +306,8 @@ def main() -> int:
     parser.add_argument("--dir", type=Path, help="working directory (default: a temporary one)")
     parser.add_argument("--keep", action="store_true", help="keep the files even on success")
     arguments = parser.parse_args()
-    if sys.version_info < (3, 12) or not all(map(importlib.util.find_spec, ("django", "gunicorn"))):
-        parser.error("set PYTHON to Python 3.12 or later with mpqueue[django] and gunicorn")
+    if not all(map(importlib.util.find_spec, ("django", "gunicorn"))):
+        parser.error("set PYTHON to an interpreter that has mpqueue[django] and gunicorn")
     seed = arguments.seed if arguments.seed is not None else random.SystemRandom().getrandbits(32)
     print(f"pool storm: seed {seed}", flush=True)
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)

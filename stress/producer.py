@@ -5,8 +5,6 @@ the producer continues with the same handle. It occasionally forks a child that 
 through the inherited handle, using a different producer id.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random
@@ -41,7 +39,7 @@ def _fork_child(q: Any, ledgers: Path, number: int) -> None:
         ledger = Ledger(ledgers / f"producer-{number}")
         for n in range(CHILD_ITEMS):
             ledger.write(f"a {n} 1 {q.put(payload.make(number, n))}\n")
-    except (mpqueue.Sealed, mpqueue.NoSpace):
+    except mpqueue.Sealed, mpqueue.NoSpace:
         pass
     except BaseException as error:
         os.write(2, f"forked producer: {error!r}\n".encode())

@@ -5,8 +5,6 @@ exactly what the preceding even seed omits, so any CYCLE consecutive seeds cover
 every durability policy. One of them keeps all default options, and one checks for leaks.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from typing import Any

@@ -6,8 +6,6 @@ One producer and one consumer run for the entire test while leaks.py monitors th
 directory. The consumer checks that each item arrives exactly once and in order.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -11,8 +11,6 @@ A run consists of several storms with consecutive seeds. Each seed selects the f
 options of its storm (scenario.py).
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

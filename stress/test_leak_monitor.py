@@ -1,7 +1,5 @@
 """Test the leak monitor with synthetic samples."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

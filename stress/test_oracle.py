@@ -1,7 +1,5 @@
 """Test that the oracle detects each kind of violation in hand-written ledgers."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

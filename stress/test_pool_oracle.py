@@ -1,7 +1,5 @@
 """Test that the pool's oracle detects each kind of violation in hand-written ledgers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Fixtures shared by all tests. Queues are created under tmp_path, on a real disk."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import gc
@@ -47,6 +45,26 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.freeze()
         gc.unfreeze = lambda: None  # A pool would unfreeze the tests when it forks a worker.
         gc.enable()
+
+
+_REPORTING_FAILURE = pytest.StashKey[bool]()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> Generator[None]:
+    node.stash[_REPORTING_FAILURE] = True
+    try:
+        return (yield)
+    finally:
+        del node.stash[_REPORTING_FAILURE]
+
+
+def pytest_timeout_cancel_timer(item: pytest.Item) -> bool | None:
+    """Keep the timeout of a failed test, whose teardown can still hang.
+
+    pytest-timeout cancels the timer after every failure, in case a debugger is about to start.
+    """
+    return True if _REPORTING_FAILURE in item.stash and not item.config.option.usepdb else None
 
 
 @pytest.fixture(scope="module", autouse=True)

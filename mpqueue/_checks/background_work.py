@@ -9,8 +9,6 @@ only if every other statement in it is bookkeeping, such as logging. The same ru
 statements between get() and task_done(), and to the handler of a worker pool.
 """
 
-from __future__ import annotations
-
 import ast
 import dis
 import inspect

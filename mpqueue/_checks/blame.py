@@ -8,8 +8,6 @@ This module also reports deliveries that ended without progress, for example thr
 an expired lease.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading
@@ -18,7 +16,6 @@ from collections import deque
 from typing import Any
 from weakref import WeakSet
 
-from mpqueue._checks import task_groups
 from mpqueue._checks.call_stack import running_loop
 from mpqueue._checks.interrupts import was_signaled
 from mpqueue._native import interrupts, is_shutdown, signals_handled
@@ -89,7 +86,7 @@ def is_shared(error: object, depth: int = 0) -> bool:
     # group cancels all of its tasks when one of them fails.
     asyncio: Any = sys.modules["asyncio"]
     this = asyncio.current_task(loop)
-    if task_groups.is_aborting(this):
+    if _group_is_aborting(this):
         # The task's group has canceled all of its tasks. The search below could miss the other
         # tasks, because they may have ended already.
         return True
@@ -231,3 +228,9 @@ def report_release_loop(path: str, seq: int) -> None:
         seq,
         RELEASE_LOOP,
     )
+
+
+def _group_is_aborting(task: Any) -> bool:
+    """Return whether `task` belongs to a TaskGroup that has canceled all of its tasks."""
+    callbacks = getattr(task, "_callbacks", None) or ()
+    return any(getattr(getattr(call, "__self__", None), "_aborting", 0) for call, _ in callbacks)

@@ -1,7 +1,5 @@
 """Run the checks that inspect a `with item:` block before it starts."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from types import CodeType

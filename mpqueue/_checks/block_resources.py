@@ -5,8 +5,6 @@ from the calls that execute SQL or write, which `resources` finds. Before the it
 `late_commit` checks the connections and `buffered_output` flushes the files.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
@@ -94,7 +92,9 @@ def watch_resources(frame: FrameType) -> None:
     used, last_line = _used_by(frame, block), block.node.end_lineno or line
     for first_line, each in blocks.copy().items():
         overlaps = first_line <= last_line and line <= (each.node.end_lineno or first_line)
-        covered = overlaps and all(map(set.issubset, each.used or _search(frame, each), used))
+        covered = overlaps and all(
+            map(set.issubset, each.used or _search(frame, each), used, strict=True)
+        )
         unknown = any(source.look_up(frame, name) is None for name in each.own)
         may_enter_item = unknown or any(_is_item(frame, name) for name in each.own)
         if covered or not may_enter_item:

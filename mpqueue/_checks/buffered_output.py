@@ -13,8 +13,6 @@ Making stdout line-buffered is unsafe too. A signal handler that prints would th
 RuntimeError, because it can interrupt the flush of another print() call.
 """
 
-from __future__ import annotations
-
 import _csv
 import ast
 import gc

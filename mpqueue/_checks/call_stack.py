@@ -5,12 +5,10 @@ module extends it with the coroutines that are waiting for the function. asyncio
 to find those coroutines, so this module reads its private attributes. If the attributes are
 missing, the coroutines are left out of the stack.
 
-asyncio.shield() runs a coroutine in a new task, as does wait_for() before Python 3.12. If the
-calling task is handling an exception, this module treats the new task as handling that exception
-too, as if the coroutine had been awaited directly.
+asyncio.shield() runs a coroutine in a new task. If the calling task is handling an exception, this
+module treats the new task as handling that exception too, as if the coroutine had been awaited
+directly.
 """
-
-from __future__ import annotations
 
 import functools
 import gc
@@ -26,7 +24,6 @@ from traceback import walk_stack
 from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType
 from typing import Any
 
-from mpqueue._util import threads
 from mpqueue._util.deadlines import monotonic
 
 _OWN_PACKAGES = ("mpqueue._core", "mpqueue._checks")
@@ -35,7 +32,6 @@ _OWN_PACKAGES = ("mpqueue._core", "mpqueue._checks")
 _RUNNERS = sys.stdlib_module_names | {"mpqueue", "anyio", "trio", "outcome", "uvloop"}
 # How long an executor's thread waits for the task that submitted its call to reach the `await`.
 _SUSPEND_SECONDS = 1.0
-has_gil = getattr(sys, "_is_gil_enabled", lambda: True)
 # The cache of calling_task(): weak references to the future of this thread's latest executor call,
 # and to the task that awaits that call.
 _last_call = threading.local()
@@ -121,18 +117,18 @@ def _in_asyncio_executor() -> bool:
 
 def _resembles_to_thread(work: Any) -> bool:
     """Return whether an executor's call is a `partial(context.run, ...)`, as in to_thread()."""
-    call = work.task[0] if sys.version_info >= (3, 14) else work.fn
+    call = work.task[0]
     context = type(call) is functools.partial and getattr(call.func, "__self__", None)
     return type(context) is Context
 
 
 def _to_thread_is_submitting() -> bool:
     """Return whether any thread is executing asyncio.to_thread() and has not reached its await."""
-    if not has_gil():  # Reading the frames of a running thread could crash the interpreter.
+    if not sys._is_gil_enabled():  # Reading the frames of a running thread could crash Python.
         return False
     return any(
         frame.f_code.co_name == "to_thread" and _package(frame) == "asyncio"
-        for innermost in threads.current_frames().values()
+        for innermost in sys._current_frames().values()
         for frame, _ in walk_stack(innermost)
     )
 
@@ -146,7 +142,7 @@ def runs_canceled_call(depth: int) -> bool:
     `depth` is the number of stack frames between this function and the executor.
     """
     frame = sys._getframe(depth).f_back
-    if frame and frame.f_code.co_qualname == "WorkerContext.run":  # Python 3.14 adds this frame.
+    if frame and frame.f_code.co_qualname == "WorkerContext.run":
         frame = frame.f_back
     if frame is None or frame.f_code.co_qualname != "_WorkItem.run":
         return False

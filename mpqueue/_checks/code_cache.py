@@ -4,18 +4,14 @@
 that it contains. A lookup for a script's top-level code would get slower as the script grows.
 """
 
-from __future__ import annotations
-
 import functools
 import weakref
 from collections.abc import Callable
 from types import CodeType
-from typing import Any, TypeVar, cast
-
-F = TypeVar("F", bound=Callable[..., Any])
+from typing import Any, cast
 
 
-def code_cache(function: F) -> F:
+def code_cache[F: Callable[..., Any]](function: F) -> F:
     """Cache the results of `function(code, *args)` for as long as the code object exists."""
     entries: dict[tuple[int, tuple[Any, ...]], tuple[Any, weakref.ref[CodeType]]] = {}
 

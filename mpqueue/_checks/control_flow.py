@@ -1,18 +1,13 @@
 """Follow the jumps in a function's bytecode."""
 
-from __future__ import annotations
-
 import bisect
 import dis
 from collections.abc import Container, Iterable
 from itertools import pairwise
 from types import CodeType
 
-_NO_FALL_THROUGH = (
-    *("JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_VALUE", "RETURN_CONST"),
-    *("RAISE_VARARGS", "RERAISE"),
-)
-_CALL_STEPS = "PUSH_NULL", "PRECALL", "CALL"
+_NO_FALL_THROUGH = "JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_VALUE", "RAISE_VARARGS", "RERAISE"
+_CALL_STEPS = "PUSH_NULL", "CALL"
 _CONSTANT_LOADS = "LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT"
 
 
@@ -87,7 +82,7 @@ class ControlFlow:
         """Return whether the `yield` before the RESUME at offset `resume` yields a constant."""
         before = (self.instructions[each] for each in reversed(self._offsets) if each < resume)
         for each in before:
-            if each.opname not in ("YIELD_VALUE", "ASYNC_GEN_WRAP", "CALL_INTRINSIC_1"):
+            if each.opname not in ("YIELD_VALUE", "CALL_INTRINSIC_1"):
                 return each.opname in _CONSTANT_LOADS
             if each.is_jump_target:  # The yielded value comes from a conditional expression.
                 break
@@ -103,7 +98,7 @@ class ControlFlow:
             if "CONST" not in function.opname and "FAST" not in function.opname
             if argument.opname.startswith("LOAD_") and argument.argval not in (0, None)
             # Exclude `exit.set()` and the like, where `exit` is a variable.
-            if argument.opname not in ("LOAD_ATTR", "LOAD_METHOD")
+            if argument.opname != "LOAD_ATTR"
         }
 
     def successful_exits(self) -> set[int]:

@@ -9,8 +9,6 @@ An executor rejects work by raising RuntimeError from `submit()`. If the applica
 error, mpqueue cannot see it later, so this module wraps the `submit()` methods to record it.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib
 import sys
@@ -80,28 +78,10 @@ def _watch_exit(was_signaled: Callable[[], bool]) -> None:
                 with suppress(ImportError, RuntimeError):
                     importlib.import_module("concurrent.futures.thread")
                 _wrap_executors(was_signaled)
-                _restore_interrupt_flag()
         finally:
             shutdown()
 
     vars(threading)["_shutdown"] = wrap_and_shut_down
-
-
-def _restore_interrupt_flag() -> None:
-    """Make sure that a program that Ctrl-C has ended still exits by SIGINT, and not with status 1.
-
-    CPython sets an internal flag if the main script ends with KeyboardInterrupt, and then kills
-    itself with SIGINT at exit. Older versions of CPython clear that flag whenever exec() or eval()
-    runs a string, as namedtuple() does while a module is being imported. Raising KeyboardInterrupt
-    inside exec() sets the flag again.
-    """
-    # Python sets `sys.last_value` when an uncaught exception ends the program. An interactive
-    # prompt, Tkinter and others also set it but keep running, so rule those cases out.
-    error, trace = getattr(sys, "last_value", None), getattr(sys, "last_traceback", None)
-    ended_program = trace and trace.tb_frame.f_back is None and not hasattr(sys, "ps1")
-    if ended_program and type(error) is KeyboardInterrupt:
-        with suppress(KeyboardInterrupt):
-            exec("raise KeyboardInterrupt")
 
 
 def _wrap_executors(was_signaled: Callable[[], bool]) -> None:
@@ -140,9 +120,7 @@ def _is_stopping(error: RuntimeError, was_signaled: Callable[[], bool]) -> bool:
     # A subclass, such as BrokenExecutor, does not indicate a shutdown.
     if type(error) is not RuntimeError:
         return False
-    handled: Any = sys._current_exceptions().get(main.ident or 0)
-    # Before Python 3.12, the value is a tuple like that of sys.exc_info().
-    return (handled[1] if isinstance(handled, tuple) else handled) is not None
+    return sys._current_exceptions().get(main.ident or 0) is not None
 
 
 def has_rejected() -> bool:

@@ -4,18 +4,14 @@
 that ignores this result would process a redelivered item twice.
 """
 
-from __future__ import annotations
-
 import dis
 from collections.abc import Callable, Iterator
 from types import CodeType
-from typing import Any, TypeVar
+from typing import Any
 
 from mpqueue._checks.code_cache import code_cache
 from mpqueue._native import BatchLoop
 from mpqueue.exceptions import UnsettledItem
-
-T = TypeVar("T")
 
 USE_THE_LIST = "write `with inbox.once_many(items) as new:` and process every item in `new`"
 
@@ -51,7 +47,7 @@ def _noting_use(method: Callable[..., Any]) -> Any:
     return call
 
 
-class WatchedItems(list[T]):
+class WatchedItems[T](list[T]):
     """The list that `Inbox.once_many()` yields. It records how the block uses it."""
 
     _is_used = False

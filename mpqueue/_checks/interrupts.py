@@ -20,14 +20,12 @@ wrapped too and the application never sees a wrapper. The number of interruption
 native/python/checks/interrupts.c.
 """
 
-from __future__ import annotations
-
 import _signal
 import threading
 from collections.abc import Callable
 from functools import wraps
 from types import FrameType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from mpqueue._checks import executors, unawaited
 from mpqueue._native import interrupts, note_signal, signals_handled
@@ -35,7 +33,6 @@ from mpqueue._native import interrupts, note_signal, signals_handled
 _set_handler, _get_handler = _signal.signal, _signal.getsignal
 _COUNTED = (_signal.SIGINT, _signal.SIGTERM)
 _COUNTED_IF_RAISED = (_signal.SIGHUP, _signal.SIGQUIT)
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class _Deferral(threading.local):
@@ -92,7 +89,9 @@ def _run_pending() -> None:
             handler(number, frame)
 
 
-def defer_signals(on_raise: Callable[[Any, Any], None] | None = None) -> Callable[[F], F]:
+def defer_signals[F: Callable[..., Any]](
+    on_raise: Callable[[Any, Any], None] | None = None,
+) -> Callable[[F], F]:
     """Return a decorator that postpones Python signal handlers until the function has ended.
 
     If decorated functions call each other, the handlers run when the outermost one ends.

@@ -13,8 +13,6 @@ If other threads or tasks may share a psycopg connection, its open transaction c
 ack then waits briefly, and is allowed if that transaction is committed in the meantime.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import sys
@@ -364,7 +362,7 @@ def _may_have_writes(connection: Any) -> bool:
 
 
 def _autocommits(connection: Any) -> bool:
-    return connection.isolation_level is None or getattr(connection, "autocommit", None) is True
+    return connection.isolation_level is None or connection.autocommit is True
 
 
 def _is_open_sqlite(value: Any) -> bool:

@@ -6,8 +6,6 @@ happen much later or never. The iterator uses this module to detect an unsettled
 loop variable refers to.
 """
 
-from __future__ import annotations
-
 import dis
 from types import CodeType, FrameType
 
@@ -43,5 +41,5 @@ def _target(code: CodeType, offset: int) -> str | None:
     store = next((each for each in rest if each.opname.startswith("STORE_")), None)
     if store is None or not store.opname.startswith(_STORES):
         return None
-    # Python 3.13 can combine the store with the next instruction, which adds a second name.
+    # The compiler can combine the store with the next instruction, which adds a second name.
     return str(store.argval[0] if isinstance(store.argval, tuple) else store.argval)

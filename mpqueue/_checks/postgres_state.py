@@ -1,7 +1,5 @@
 """Find out whether a psycopg or psycopg2 connection has uncommitted writes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 _IDLE, _IN_TRANSACTION = 0, 2  # These are PQTRANS_IDLE and PQTRANS_INTRANS in libpq.

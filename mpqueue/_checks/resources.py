@@ -22,8 +22,6 @@ element of a container, because its key is unknown. Examining every element woul
 could flush a file or check a connection that belongs to other work.
 """
 
-from __future__ import annotations
-
 import ast
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
@@ -334,7 +332,7 @@ def _assignments(function: ast.AST) -> dict[str, list[ast.AST | None]]:
 
 
 def _has_parameters(code: CodeType) -> bool:
-    # inspect.signature() would evaluate the annotations on Python 3.14, which can raise NameError.
+    # inspect.signature() would evaluate the annotations, which can raise NameError.
     is_variadic = code.co_flags & (CO_VARARGS | CO_VARKEYWORDS)
     return bool(code.co_argcount or code.co_kwonlyargcount or is_variadic)
 

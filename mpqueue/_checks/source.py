@@ -1,7 +1,5 @@
 """Read the application's source code and variables, without running any of its code."""
 
-from __future__ import annotations
-
 import ast
 import dis
 import functools
@@ -129,29 +127,11 @@ def called_name(call: ast.Call) -> str:
 
 
 def look_up(frame: FrameType, name: str) -> object:
-    """Return the value of a variable or dotted name in `frame`, or None if it has none.
-
-    Before Python 3.13, this function also empties the copy of the variables in `frame.f_locals`.
-    """
+    """Return the value of a variable or dotted name in `frame`, or None if it has none."""
     first, *attributes = name.split(".")
     if first.startswith("@"):
         return follow(module(first), attributes)
-    variables, code = frame.f_locals, frame.f_code
-    value = variables.get(first, frame.f_globals.get(first))
-    if (
-        type(variables) is dict
-        and code.co_flags & inspect.CO_OPTIMIZED
-        # Three references are expected: the frame's own, `variables` and the argument of
-        # getrefcount(). A fourth means that the application has kept the result of locals(), which
-        # must not be emptied.
-        and sys.getrefcount(variables) == 3
-    ):
-        # Before Python 3.13, `frame.f_locals` is a copy of the variables, and the frame keeps it.
-        # Empty the copy, so that it does not keep an object such as a file alive after the
-        # application has dropped that object.
-        for variable in code.co_varnames + code.co_cellvars + code.co_freevars:
-            variables.pop(variable, None)
-    return follow(value, attributes)
+    return follow(frame.f_locals.get(first, frame.f_globals.get(first)), attributes)
 
 
 def is_cache(value: object) -> bool:
@@ -212,7 +192,7 @@ def follow(value: object, attributes: Iterable[str]) -> object:
         if type(value) is MemberDescriptorType:  # Reading a slot runs no Python code.
             try:
                 value = value.__get__(owner)
-            except (AttributeError, TypeError):  # The slot is empty, or `owner` is a class.
+            except AttributeError, TypeError:  # The slot is empty, or `owner` is a class.
                 value = None
     return value
 

@@ -1,7 +1,5 @@
 """Remember facts about a sqlite3 connection, without keeping it and its write lock alive."""
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections.abc import Callable

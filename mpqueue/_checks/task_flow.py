@@ -13,8 +13,6 @@ current bytecode offset of its calling functions. task_done() searches their byt
 from a recorded offset to the task_done() call.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import inspect

@@ -4,8 +4,6 @@ This is the counterpart of `block_resources`. The *work* of a function is each l
 task_done() or, if there is no such loop, the whole function.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Callable, Iterator
 from contextlib import suppress

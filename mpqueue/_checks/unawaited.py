@@ -12,8 +12,6 @@ conditions are true:
 A worker pool applies a broader rule, because it owns the process; see `_pool/stray_errors.py`.
 """
 
-from __future__ import annotations
-
 import dis
 import functools
 import sys

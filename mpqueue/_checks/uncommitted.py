@@ -18,8 +18,6 @@ not prevent the ack. Likewise, a thread's puts include those of the tasks that i
 `asyncio.run()`.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 import warnings
@@ -29,15 +27,13 @@ from contextvars import ContextVar
 from threading import get_ident, local
 from traceback import walk_stack
 from types import FrameType
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
-from mpqueue._checks import call_stack, executors, task_groups, unawaited
+from mpqueue._checks import call_stack, executors, unawaited
 from mpqueue._checks.watched_coroutine import WatchedCoroutine
 from mpqueue._native import count_put, is_shutdown
 from mpqueue._native import puts_started as puts_started
 from mpqueue.exceptions import UnsettledItem
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _PRUNE_MIN = 16
 _ENDED_TASKS_MAX = 256
@@ -222,7 +218,6 @@ def begin_block(number: int = 0) -> int:
     is created.
     """
     if call_stack.running_loop():
-        task_groups.repair()
         puts = _own_puts()
         puts.block = number or object()
         _block.set((puts, puts.block))
@@ -367,7 +362,7 @@ def _refuse_discarded(caller: FrameType | None, name: str) -> None:
         )
 
 
-def recorded(function: F) -> F:
+def recorded[F: Callable[..., Any]](function: F) -> F:
     """Decorate an async put method, so that each call counts as an unfinished put.
 
     The put is finished once the application has received its result or exception. The decorated
@@ -433,11 +428,7 @@ def recorded(function: F) -> F:
         return WatchedCoroutine(put, lambda: _cancel_unstarted(puts, number))
 
     # Flag the wrapper as a coroutine function, because libraries such as unittest.mock check that.
-    if sys.version_info >= (3, 12):
-        inspect.markcoroutinefunction(start)
-    else:
-        vars(start)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
-    return cast(F, start)
+    return cast(F, inspect.markcoroutinefunction(start))
 
 
 def _failure_state(reference: Callable[[], Any], kind: type, ignored: set[type]) -> object:

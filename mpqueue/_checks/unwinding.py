@@ -1,7 +1,5 @@
 """Detect that a call is made while an exception is propagating, as in a `finally` block."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import sys
@@ -11,7 +9,7 @@ from itertools import takewhile
 from signal import SIGINT, SIGTERM
 from traceback import walk_stack
 from types import CodeType, FrameType, MethodType
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 from weakref import WeakKeyDictionary, ref
 
 from mpqueue._checks.call_stack import Stack, calling_task, capture, is_application, running_loop
@@ -22,7 +20,6 @@ from mpqueue._native import is_shutdown
 from mpqueue._util import threads
 from mpqueue._util.loaded import loaded_classes
 
-F = TypeVar("F", bound=Callable[..., Any])
 _CLOSERS = {"ExitStack.close", "AsyncExitStack.aclose"}
 _GENERATOR_EXITS = {"_GeneratorContextManager.__exit__", "_AsyncGeneratorContextManager.__aexit__"}
 _CALLBACK_RUNNERS = {"Future._invoke_callbacks", "Future.add_done_callback"}
@@ -284,8 +281,8 @@ def _cancellation() -> Unwinding | None:
         # No loop runs in this thread, so the caller may be in `await to_thread(...)`. Report the
         # cancellation of the task that made that call, if `_cancellations` still has it. Usually
         # the cancellation is gone, because the `await` suspends the task and the call_soon()
-        # callback below then clears it. From Python 3.14 on, however, the `await` does not suspend
-        # the task if the thread finishes quickly.
+        # callback below then clears it. However, the `await` does not suspend the task
+        # if the thread finishes quickly.
         task = (reference := _canceled_task.get()) and reference()
         return None if task is None else _cancellations[task][1]
     asyncio: Any = sys.modules["asyncio"]
@@ -365,7 +362,7 @@ class _Forwarding:
         return call
 
 
-def forwarding(method: F) -> F:
+def forwarding[F: Callable[..., Any]](method: F) -> F:
     """Make a method remember the exception that was propagating when it was looked up.
 
     Inside the method, `current()` returns that exception, even in another thread. Consider

@@ -7,8 +7,6 @@ either directly or through variables. For example, after `job = q.get()`, a fail
 `process(job)` is matched with the item, but a failure of `connection.commit()` is not.
 """
 
-from __future__ import annotations
-
 import sys
 from dis import Instruction
 from traceback import walk_stack
@@ -64,14 +62,14 @@ def _uses_result(code: CodeType, call: int, use: int) -> bool:
         if ended_line and line != ended_line:
             depends = False
         ends = each.opname.startswith(("STORE_", "POP_"))
-        # Since Python 3.12, a comprehension stores its variables in the middle of a statement, so a
-        # store inside a comprehension does not end the statement.
+        # A comprehension stores its variables in the middle of a statement, so a store
+        # inside a comprehension does not end the statement.
         ended_line = line if ends and not any(_contains(x, each) for x in inlined) else None
         if each.opname.startswith("POP_JUMP") and previous != "CHECK_EXC_MATCH":
             last_read = depends
         previous = each.opname
         if any(kind in each.opname for kind in _VARIABLES):
-            # Python 3.13 can combine two instructions, as in STORE_FAST_LOAD_FAST.
+            # The compiler can combine two instructions, as in STORE_FAST_LOAD_FAST.
             verbs = [word for word in each.opname.split("_") if word in ("LOAD", "STORE")]
             names = each.argval if isinstance(each.argval, tuple) else [each.argval]
             for verb, name in zip(verbs, names, strict=False):

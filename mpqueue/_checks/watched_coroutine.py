@@ -4,8 +4,6 @@ Such a coroutine runs none of its code, not even a `finally` clause. Only a wrap
 distinguish it from a coroutine that the application forgot to await.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import CoroutineType
 from typing import Any

@@ -6,8 +6,6 @@ worker pools all read ahead. Generators that implement a context manager are saf
 resumed only when the caller's own block ends. PEP 789 describes the same problem for cancel scopes.
 """
 
-from __future__ import annotations
-
 import dis
 import sys
 from types import CodeType, FrameType

@@ -3,8 +3,6 @@
 `mpqueue.reader` and the modules that use it are imported on demand because they are slow to load.
 """
 
-from __future__ import annotations
-
 import os
 import pathlib
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 To store an entire array as one item, with its dtype and shape, use the "numpy" codec instead.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy

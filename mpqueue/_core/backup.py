@@ -20,8 +20,6 @@ Invariants:
     I3. The backup does not put, ack or deliver any item of the original queue.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl
@@ -531,7 +529,7 @@ def _open_locked(path: Path) -> int | None:
         # renames a file before it reuses or empties it, so a file that is still at `path` is
         # intact.
         os.lstat(path)
-    except (BlockingIOError, FileNotFoundError):
+    except BlockingIOError, FileNotFoundError:
         os.close(descriptor)
         return None
     except BaseException:

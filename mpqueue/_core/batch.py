@@ -1,17 +1,14 @@
 """Collect items and put them atomically."""
 
-from __future__ import annotations
-
 import copy
 import errno
 import operator
 import sys
 import threading
 import warnings
+from collections.abc import Buffer
 from functools import partial
-from typing import Any, Generic, Self, overload
-
-from typing_extensions import Buffer, TypeVar
+from typing import Any, Self, overload
 
 import mpqueue
 from mpqueue import _native
@@ -23,7 +20,6 @@ from mpqueue._util import plural
 from mpqueue._util.deadlines import monotonic
 from mpqueue.exceptions import Closed, LockTimeout, MpqueueError, Poisoned, TooLarge
 
-T = TypeVar("T", default=bytes)
 # Each thread has one such list. It contains an error message if another thread has discarded items
 # that this thread appended, and is otherwise empty.
 _Loss = list[str]
@@ -35,7 +31,7 @@ _Entry = tuple[bytes, bytes | str | None, float | None, _Loss]
 _LOCK_GRACE_S = 0.25
 
 
-class Batch(Generic[T]):
+class Batch[T = bytes]:
     """A group of items that are put atomically. Create one with `Queue.batch()`.
 
     Leaving a `with` block normally commits the batch, and an exception discards it. If the commit
@@ -169,7 +165,7 @@ class Batch(Generic[T]):
             # Wait for any other thread's commit, which may be putting the items that this thread
             # appended. map() and extend() run in C, so a signal handler cannot raise between taking
             # the lock and recording that in `locked`.
-            locked.extend(map(self._committing.acquire, [True], [wait]))
+            locked.extend(map(self._committing.acquire, [True], [wait], strict=True))
             if locked != [True]:
                 raise LockTimeout(
                     errno.ETIMEDOUT,

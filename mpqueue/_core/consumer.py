@@ -3,13 +3,9 @@
 The C extension reserves and settles items, and `mpqueue._core.iteration` provides iteration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import EllipsisType
 from typing import TYPE_CHECKING, NoReturn
-
-from typing_extensions import TypeVar
 
 import mpqueue
 from mpqueue import _native
@@ -20,12 +16,10 @@ from mpqueue._native import Item
 from mpqueue._util.numpy_types import DTypeLike
 from mpqueue.exceptions import Corrupt
 
-T = TypeVar("T", default=bytes)
-
 __all__ = ["Consumer", "Item"]
 
 
-class Consumer(_native.Consumer[T], IterationMixin[T]):
+class Consumer[T = bytes](_native.Consumer[T], IterationMixin[T]):
     """Receives and settles the items of a queue. Create one with `Queue.consumer()`.
 
     A queue has one consumer at a time, which any number of threads may use. The consumer holds the

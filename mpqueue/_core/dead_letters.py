@@ -8,8 +8,6 @@ Reading needs no consumer role. Redriving and deleting hold the consumer role of
 duration of the call, independently of the main queue's consumer. Only one call runs at a time.
 """
 
-from __future__ import annotations
-
 import errno
 import inspect
 import os
@@ -24,10 +22,8 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from itertools import compress, islice, takewhile
 from types import EllipsisType
-from typing import TYPE_CHECKING, Any, Generic, cast
+from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakKeyDictionary
-
-from typing_extensions import TypeVar
 
 import mpqueue
 from mpqueue._core.retention import sparing_retained
@@ -48,7 +44,6 @@ if TYPE_CHECKING:
     from mpqueue.reader import Inspection, QueueRecord
     from mpqueue.reader.inspect import UnfinishedPuts
 
-T = TypeVar("T", default=bytes)
 
 DIRECTORY = "dead"
 _BATCH_SIZE = 256  # The number of dead letters that are moved or deleted as one batch.
@@ -108,7 +103,7 @@ _id_indexes: WeakKeyDictionary[object, tuple[array[int], array[int], int]] = Wea
 _calls: set[tuple[int, int, str]] = set()
 
 
-class DeadLetters(Generic[T]):
+class DeadLetters[T = bytes]:
     """The dead letters of an open queue, available as `Queue.dead`.
 
     This object supports len() and iteration. redrive(), drop(), purge() and sweep() affect only the

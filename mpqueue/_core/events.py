@@ -1,7 +1,5 @@
 """Log the events that the C core reports, such as a recovery or a stalled put."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -5,8 +5,6 @@ queue instead. Children of `multiprocessing` leave through `os._exit()`, which s
 the flush is also registered with that package's own exit hook.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys

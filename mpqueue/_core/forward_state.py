@@ -38,8 +38,6 @@ After a crash in that period, the next forwarder may refuse to continue with the
 skips an item.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

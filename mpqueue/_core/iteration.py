@@ -5,17 +5,13 @@ ack unless the caller passes `ack="on_read"`. Otherwise the caller must settle (
 item. If it drops its last reference to an item without doing so, the loop raises UnsettledItem.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 import weakref
 from collections.abc import Iterator
 from contextlib import suppress
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Literal, Self
-
-from typing_extensions import TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Self
 
 # The C extension calls `block_entry`. Import it now, because an import can fail after the process
 # has dropped its privileges.
@@ -27,7 +23,6 @@ from mpqueue._util.deadlines import deadline_after, time_left
 from mpqueue.exceptions import Closed, CodecError, MpqueueError, Sealed, StaleItem, UnsettledItem
 
 AckMode = Literal["manual", "on_read"]
-T = TypeVar("T", default=bytes)
 
 __all__ = ["IterationMixin", "LoopState", "ack_on_read", "release_if_interrupted"]
 
@@ -49,7 +44,7 @@ _DROP_LOOP = 10
 _drops: dict[str, tuple[int, float, float]] = {}
 
 
-class LoopState(Generic[T]):
+class LoopState[T = bytes]:
     """Base class of the iterators. It tracks the items that one loop has delivered."""
 
     _statement = "for"
@@ -207,7 +202,7 @@ class _DropRecorder:
         return True
 
 
-class _Follow(LoopState[T]):
+class _Follow[T = bytes](LoopState[T]):
     def __init__(self, consumer: IterationMixin[T], ack: AckMode) -> None:
         if ack not in ("manual", "on_read"):
             raise ValueError(f"ack must be 'manual' or 'on_read', not {ack!r}")
@@ -243,7 +238,7 @@ class _Follow(LoopState[T]):
             self._queue._reserve_blocked()
 
 
-class _Drain(_Follow[T]):
+class _Drain[T = bytes](_Follow[T]):
     """The iterator for drain(), which makes one pass over the items that are already queued.
 
     An item that is requeued during the pass gets a new, higher sequence number, so the same pass
@@ -293,7 +288,7 @@ def release_if_interrupted(item: Item[Any], error: type[BaseException]) -> None:
             item._unreserve()
 
 
-def ack_on_read(item: Item[T]) -> Item[T]:
+def ack_on_read[T](item: Item[T]) -> Item[T]:
     """Decode, ack and return an item.
 
     If decoding raises, release_if_interrupted() handles the item and the error propagates. If the
@@ -328,7 +323,7 @@ def ack_on_read(item: Item[T]) -> Item[T]:
         raise
 
 
-class IterationMixin(Generic[T]):
+class IterationMixin[T = bytes]:
     """Mixin that makes a consumer iterable and a context manager."""
 
     if TYPE_CHECKING:

@@ -5,8 +5,6 @@ failed is therefore dead-lettered. An item whose work was interrupted by Ctrl-C 
 stays in flight until the consumer closes.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections import Counter
@@ -149,7 +147,7 @@ class KeptItems:
                 try:
                     with suppress(StaleItem):
                         item.dead_letter(reason)
-                except (MpqueueError, OSError, ReferenceError):
+                except MpqueueError, OSError, ReferenceError:
                     return
                 if self.by_seq.get(seq := item.seq) is item:
                     del self.by_seq[seq]

@@ -4,8 +4,6 @@ A power cut or a full disk can lose the newest entries. This module infers them 
 items and acks. See `_model.forwarding.ledger` for the terms.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from copy import copy

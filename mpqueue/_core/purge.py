@@ -1,7 +1,5 @@
 """Discard the whole backlog of a queue. See `Queue.purge()`."""
 
-from __future__ import annotations
-
 import time
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any

@@ -4,8 +4,6 @@ The C extension implements puts, flushes and counters. This module adds paths, o
 and pickling.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import threading
@@ -14,8 +12,6 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Literal, Self, TypedDict, Unpack, overload
-
-from typing_extensions import TypeVar
 
 from mpqueue import _native
 from mpqueue._core import exit_flush, semaphore
@@ -49,8 +45,6 @@ from mpqueue.codecs import Aes, Codec, registry
 from mpqueue.exceptions import Closed, ConsumerBusy, Corrupt, MpqueueError, NotAQueue
 
 Path = str | bytes | os.PathLike[str] | os.PathLike[bytes]
-T = TypeVar("T", default=bytes)
-V = TypeVar("V")
 
 
 class _OpenOptions(TypedDict, total=False):
@@ -96,7 +90,7 @@ def _with_fast_path(name: Literal["get", "task_done"], parameters: str) -> _nati
     return _native.FastMethod(name, vars(StdlibMixin)[name], doc)
 
 
-class Queue(_native.Queue[T], StdlibMixin[T]):
+class Queue[T = bytes](_native.Queue[T], StdlibMixin[T]):
     """A durable queue in a directory, with any number of producers and one consumer.
 
     No server is needed. Each process opens the path itself, inherits a handle through fork, or
@@ -162,7 +156,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         **options: Unpack[_OpenOptions],
     ) -> None: ...
     @overload
-    def __init__(
+    def __init__[V](
         self: Queue[V],
         path: Path,
         *,
@@ -290,7 +284,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             return
         try:
             meta = _native.read_meta(path)
-        except (MpqueueError, OSError):
+        except MpqueueError, OSError:
             return  # The queue does not exist yet, or opening it will report the error.
         if meta[1]:
             registry.verify(self._codec, meta, os.fsdecode(path))
@@ -426,7 +420,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         return bool(self._bounded_stats()["consumer_is_other"])
 
     def shutdown(self, immediate: bool = False) -> None:
-        """Shut down this handle, like `queue.Queue.shutdown` in Python 3.13.
+        """Shut down this handle, like `queue.Queue.shutdown`.
 
         Afterward put() raises Sealed, and get() does so once every item has been delivered. Blocked
         calls end in the same way. Remaining items stay queued for the next consumer.

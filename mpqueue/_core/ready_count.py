@@ -9,8 +9,6 @@ would omit item 6 although the put of item 6 has returned. Instead, a non-blocki
 briefly for the items that qsize() has counted.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from mpqueue._util.deadlines import monotonic

@@ -4,8 +4,6 @@ The `retain` option keeps acked items for a fixed time, so that they can be sent
 prevents their deletion even after that time.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress

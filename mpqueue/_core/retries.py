@@ -9,8 +9,6 @@ helpers that apply the same rules to inboxes, to jobs and to `StoreQueue`.
 Each time that a thread or task begins to work on an item, it gets a unique *read ID*.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -5,8 +5,6 @@ and options as they were when the segment was created, or at a later rotation of
 After `meta` is restored, an ordinary repair rebuilds the rest from the segments.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -116,7 +114,7 @@ def warn_of_unknown_losses(directory: Path) -> bool:
             return False
         if (control := read_control(directory, meta)) and control.current:
             return False
-    except (FormatError, NotAQueue, OSError):
+    except FormatError, NotAQueue, OSError:
         return False  # mpqueue.repair() reports these errors in its next step.
     log.warn(
         "%s: cannot determine whether the items before the oldest remaining segment were acked or "
@@ -139,7 +137,7 @@ def _refuse_newer_files(directory: Path, meta: Meta) -> None:
         read_control(directory, meta)
     except UnsupportedVersion:
         raise
-    except (FormatError, OSError):
+    except FormatError, OSError:
         pass  # The repair that follows corrects or reports every other problem.
 
 

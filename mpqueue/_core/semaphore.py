@@ -5,8 +5,6 @@ semaphore does not determine the lock's owner. If the semaphore is unavailable, 
 futex, so failures here are not fatal. Only the C extension waits on the semaphore and posts it.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from dataclasses import dataclass

@@ -4,8 +4,6 @@
 `Queue.put()` does not use it.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from typing import TYPE_CHECKING, Any
@@ -60,7 +58,7 @@ class Stall:
         if self._first_new_seq is None:
             self._first_new_seq = stats.next_seq
         remaining = stats.depth, stats.backlog_bytes, max(0, self._first_new_seq - stats.floor)
-        if (lowest := tuple(map(min, self._lowest, remaining))) != self._lowest:
+        if (lowest := tuple(map(min, self._lowest, remaining, strict=True))) != self._lowest:
             self._lowest, self._removed = lowest, removed
             self._progress_at = self._consumable_at = now
         if obstacle := _obstacle(stats):

@@ -1,7 +1,5 @@
 """The interface of `queue.Queue`, implemented with a consumer's reserve and ack."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys
@@ -10,9 +8,7 @@ import time
 import weakref
 from collections.abc import Callable
 from types import BuiltinFunctionType, EllipsisType
-from typing import TYPE_CHECKING, Any, Generic
-
-from typing_extensions import TypeVar
+from typing import TYPE_CHECKING, Any
 
 from mpqueue._checks import call_stack, unwinding
 from mpqueue._core.ready_count import ReadyCount
@@ -35,7 +31,6 @@ from mpqueue.exceptions import (
 if TYPE_CHECKING:
     from mpqueue._model.stats import Stats
 
-T = TypeVar("T", default=bytes)
 
 _JOIN_POLL_SECONDS = 0.05
 # How long a put that appears to deadlock an asyncio consumer waits before it raises Full, if items
@@ -100,7 +95,7 @@ def _uses_greenlets() -> bool:
     return not isinstance(time.sleep, BuiltinFunctionType)
 
 
-class StdlibMixin(Generic[T]):
+class StdlibMixin[T = bytes]:
     """Mixin that provides the consuming methods of `queue.Queue`."""
 
     _is_shutdown: bool

@@ -19,8 +19,6 @@ call of task_done() is rejected only in the `finally` clause around an `await to
 has just failed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 from types import CodeType
 from typing import Any

@@ -9,8 +9,6 @@ Redelivering the item of a job that hangs would not help either, because no defe
 until the original job has ended.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Match task_done() calls with the deliveries that they finish."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -17,8 +17,6 @@ While one thread handles one item at a time, the fast path in native/python/cons
 replaces this module. Call _leave_fast_path() before using the counters or the tracked items.
 """
 
-from __future__ import annotations
-
 import atexit
 import math
 import sys
@@ -32,7 +30,7 @@ from types import CodeType
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, ref
 
-from mpqueue._checks import blame, call_stack, executors, task_groups, uncommitted, unwinding
+from mpqueue._checks import blame, call_stack, executors, uncommitted, unwinding
 from mpqueue._checks.background_work import refuse_early_task_done
 from mpqueue._checks.task_flow import TaskFlow, Verdict
 from mpqueue._checks.value_flow import failed_on_result
@@ -156,7 +154,7 @@ class Tasks(FastTasks):
         try:
             self._close_consumer()
             self.warn_unacked()
-        except (AttributeError, RuntimeError, TypeError):
+        except AttributeError, RuntimeError, TypeError:
             # An exiting interpreter may have cleared the modules' globals or gevent's thread-local
             # data before it frees this object. warn_at_exit() has already reported unacked items.
             if not is_finalizing():
@@ -266,7 +264,6 @@ class Tasks(FastTasks):
         stack = call_stack.capture(2)
         if (found := unwinding.current(stack)) is not None:
             found.count(+1)
-        task_groups.repair()
         self._flow.record_get(stack.frames)
         self._last_caller, thread.got_at = stack.caller, stack.sites(_CALLERS_KEPT)
         if stack.task:
@@ -455,9 +452,6 @@ class Tasks(FastTasks):
         interrupted, for example by Ctrl-C, the item stays unacked.
         """
         stack, thread = call_stack.capture(2), self._local.state
-        # Before Python 3.13, a failed TaskGroup can make its task look canceled. Install the
-        # workaround here too, because a get() that took the fast path has not done so.
-        task_groups.repair()
         in_callback, found = unwinding.done_callback(stack)
         found = found or unwinding.current(stack)
         # With one item unfinished, raise if the caller has only started work in a thread or task.

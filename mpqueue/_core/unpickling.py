@@ -1,7 +1,5 @@
 """Reopen the queue of a handle that is being unpickled or copied."""
 
-from __future__ import annotations
-
 import copy
 from types import MethodType
 from typing import Any, NoReturn

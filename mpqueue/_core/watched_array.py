@@ -5,8 +5,6 @@ The detection needs a subclass of ndarray, which some libraries reject. `Reserve
 therefore returns the subclass only in the header of a `for` loop, and a plain array elsewhere.
 """
 
-from __future__ import annotations
-
 import sys
 from types import CodeType
 from typing import Any

@@ -6,9 +6,7 @@ Python's own error suggests the parameter with the most similar name. For `maxsi
 
 import functools
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
-
-F = TypeVar("F", bound=Callable[..., None])
+from typing import Any, cast
 
 _CAPACITY = "to limit the number of items, pass capacity=N, or omit it for no limit"
 _ACKS = "acks are saved automatically. To make get() ack each item, pass auto_ack=True"
@@ -37,7 +35,7 @@ ADVICE = {
 """The remedy for each keyword argument that mpqueue does not accept."""
 
 
-def explained(example: str) -> Callable[[F], F]:
+def explained[F: Callable[..., None]](example: str) -> Callable[[F], F]:
     """Decorate `__init__` so that it rejects arguments that are meant for another queue library.
 
     For example, `Queue("jobs", maxsize=10)` raises a TypeError that suggests `capacity`. `example`

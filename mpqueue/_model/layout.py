@@ -7,8 +7,6 @@ module: `Q` is a u64, `I` a u32, `H` a u16, `16s` raw bytes and `8Q` an array. F
 aligned, except that a leading `~` aligns a field to a 128-byte cache line.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping, Sequence
 from itertools import islice

@@ -8,8 +8,6 @@ The frame's checksums do not cover the mark, so the mark has four check bits of 
 not match, only the type code in the mark's lowest byte is used.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from mpqueue._model import layout

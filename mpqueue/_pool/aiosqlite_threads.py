@@ -4,8 +4,6 @@ Each connection has a non-daemon thread that runs until the connection is closed
 cannot close it in an `atexit` function, because Python first waits for all such threads.
 """
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from typing import Any

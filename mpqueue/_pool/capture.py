@@ -5,8 +5,6 @@ truncate the file and erase the earlier output. A worker process runs many jobs,
 random delimiter after each of them.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import tempfile

@@ -15,8 +15,6 @@ permit without reporting that job. GNU make's jobserver shares job slots in a si
 A separate pipe, the lifeline, kills the worker when the supervisor dies.
 """
 
-from __future__ import annotations
-
 import _socket
 import contextlib
 import fcntl

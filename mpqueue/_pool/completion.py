@@ -5,8 +5,6 @@ asyncio tasks or executor calls running. The job must not be acked in that case.
 `mpqueue._pool.subprocesses` deals with the subprocesses that a function abandons.
 """
 
-from __future__ import annotations
-
 import copy
 import gc
 import inspect

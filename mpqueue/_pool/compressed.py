@@ -1,7 +1,5 @@
 """Detect writes to compressed files and archives, which are incomplete until they are closed."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 
@@ -30,7 +28,7 @@ def descriptor_of(file: Any) -> int | None:
         if form == "tar" and file.mode == "w" and not file.closed:
             return int(getattr(file.fileobj, "fd", None) or file.fileobj.fileno())
         return int(file.fileno()) if form and file.writable() else None
-    except (AttributeError, OSError, ValueError):  # The file is closed or in memory.
+    except AttributeError, OSError, ValueError:  # The file is closed or in memory.
         return None
 
 

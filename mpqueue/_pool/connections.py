@@ -16,8 +16,6 @@ The pool replaces the worker instead, in two cases:
   worker may be unable to start during a database outage.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import weakref

@@ -1,7 +1,5 @@
 """Detect that a job has written to a deleted file, such as a log that gzip has replaced."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import logging
@@ -42,7 +40,7 @@ class DeletionCheck:
                 descriptor = file.fileno() if (file := reference()) else -1
                 offset = os.lseek(descriptor, 0, os.SEEK_CUR)
                 deleted = offset != before and not os.fstat(descriptor).st_nlink
-            except (OSError, ValueError):  # The file was collected or closed.
+            except OSError, ValueError:  # The file was collected or closed.
                 del self._offsets[reference]
                 continue
             if not deleted:

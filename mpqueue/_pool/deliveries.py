@@ -13,8 +13,6 @@ such a job has no attempts left, it is therefore retried once more, with no othe
 The item is dead-lettered only if that retry also fails or kills the supervisor.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

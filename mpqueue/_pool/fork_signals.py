@@ -5,8 +5,6 @@ inherited the handler. The child therefore replaces the pool's handlers right af
 signals are blocked until then, so that a terminate() directly after start() works too.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

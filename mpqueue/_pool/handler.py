@@ -1,7 +1,5 @@
 """The main function of a worker process, which loads the handler and runs jobs."""
 
-from __future__ import annotations
-
 import _signal
 import contextlib
 import faulthandler
@@ -379,7 +377,7 @@ class _Loop:
             self._runner.get_loop().set_exception_handler(stray_errors.on_loop_error)
         try:
             return self._runner.run(coroutine)
-        except (SystemExit, KeyboardInterrupt):
+        except SystemExit, KeyboardInterrupt:
             # If the SystemExit or KeyboardInterrupt came from another task, `coroutine` is still
             # suspended. Cancel the task that runs `coroutine`, as asyncio.run() does, so that it
             # does not resume during a later job.

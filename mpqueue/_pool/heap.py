@@ -3,8 +3,6 @@
 The search finds only objects that the garbage collector tracks and that gc.freeze() has not frozen.
 """
 
-from __future__ import annotations
-
 import gc
 import sysconfig
 from collections.abc import Callable

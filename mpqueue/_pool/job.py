@@ -1,7 +1,5 @@
 """The job that a worker process is running."""
 
-from __future__ import annotations
-
 import math
 from contextvars import ContextVar
 from dataclasses import dataclass

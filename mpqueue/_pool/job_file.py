@@ -8,8 +8,6 @@ for every job, because setenv() never frees the old value. It therefore sets the
 the path of an in-memory file, and rewrites the file.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 

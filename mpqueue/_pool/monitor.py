@@ -1,7 +1,5 @@
 """The interface through which a supervisor reports what it is doing."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import sys

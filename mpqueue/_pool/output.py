@@ -7,8 +7,6 @@ the steps of a normal exit, but only for the worker's own objects. Finalizing th
 would also close connections and delete files that belong to the supervisor.
 """
 
-from __future__ import annotations
-
 import atexit
 import builtins
 import contextlib
@@ -218,16 +216,6 @@ class OpenFiles:
             if name != "_io" and type(module) is ModuleType and has_value(vars(module), original):
                 names = [key for key, value in vars(module).copy().items() if value is original]
                 vars(module).update(dict.fromkeys(names, recording))
-        if (3, 12) <= sys.version_info < (3, 13, 3):
-            _break_gzip_cycles()
-        if sys.version_info < (3, 13):
-            # Before Python 3.13, an error is silently ignored if it occurs while a discarded file
-            # is being closed. Record such errors for the file classes that are written in Python,
-            # such as GzipFile. __del__() covers the file itself. _dealloc_warn() is called when a
-            # text or buffering layer around the file is discarded.
-            base: Any = io.BufferedIOBase
-            base.__del__ = _close_discarded
-            base._dealloc_warn = lambda file, wrapper: _record_errors(file)
 
     def _record(self, file: Any) -> None:
         self._new.append(weakref.ref(file))
@@ -273,7 +261,7 @@ class OpenFiles:
         for file in opened:
             try:
                 file.flush()
-            except (AttributeError, ValueError):  # The file was collected, closed or detached.
+            except AttributeError, ValueError:  # The file was collected, closed or detached.
                 continue
             except OSError as error:
                 # A failure of stderr does not fail the job. If it persists, finalize() reports it.
@@ -435,29 +423,6 @@ def _record_errors(file: Any) -> None:
         setattr(file, name, functools.partial(call, getattr(type(file), name)))
 
 
-def _break_gzip_cycles() -> None:
-    """Remove the reference cycle that delays closing a discarded GzipFile until a later job."""
-    import gzip
-
-    kind = vars(gzip)["_WriteBufferStream"]
-    original = kind.__init__
-
-    def initialize(stream: Any, file: Any) -> None:
-        original(stream, file)
-        if stream.gzip_file is file:
-            stream.gzip_file = weakref.proxy(file)
-
-    kind.__init__ = initialize
-
-
-def _close_discarded(file: Any) -> None:
-    try:
-        if not file.closed:
-            file.close()
-    except Exception as error:
-        stray_errors.collect_write_error(error)
-
-
 def _raw_of(file: Any) -> Any:
     """Return the FileIO object below a buffered, writable file, or None for any other object."""
     with contextlib.suppress(ValueError):  # The file was detached.
@@ -470,7 +435,7 @@ def _raw_of(file: Any) -> Any:
 def _needs_flush(file: Any) -> bool:
     try:
         return _is_output(file) and file.writable()
-    except (OSError, ValueError):  # The file was closed or detached.
+    except OSError, ValueError:  # The file was closed or detached.
         return False
 
 
@@ -576,8 +541,8 @@ def after_fork(shared: list[Any]) -> None:
     _freeze()
     # In the child, the thread that ran the pool has become the main thread. Clear its daemon flag,
     # because new threads would inherit it. The thread may also have belonged to a
-    # ThreadPoolExecutor. Clear the registry of executor threads, or Python 3.11 would make the
-    # thread join itself at exit.
+    # ThreadPoolExecutor. Clear the registry of executor threads, so that the worker does not
+    # try to join the supervisor's threads at exit.
     threading.current_thread()._daemonic = False  # type: ignore[attr-defined]
     if executors := sys.modules.get("concurrent.futures.thread"):
         executors._threads_queues.clear()

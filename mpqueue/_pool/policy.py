@@ -1,7 +1,5 @@
 """The settings of a supervisor."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 ATTEMPTS = 5

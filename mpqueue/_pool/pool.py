@@ -1,7 +1,5 @@
 """The WorkerPool class."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math
@@ -10,9 +8,7 @@ import multiprocessing.util
 import signal
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Generic, Literal
-
-from typing_extensions import TypeVar
+from typing import Any, Literal
 
 from mpqueue._core.queue import Queue, require_queue
 from mpqueue._model.options import delays_of
@@ -24,12 +20,10 @@ from mpqueue._pool.shutdown import Shutdown
 from mpqueue._pool.summary import Summary
 from mpqueue._util import linux
 
-T = TypeVar("T", default=bytes)
-
 GRACE_SECONDS = 30.0  # The default `grace`, which equals gunicorn's graceful_timeout.
 
 
-class WorkerPool(Generic[T]):
+class WorkerPool[T = bytes]:
     """Runs a function on the items of a queue in several processes, and survives their crashes.
 
     The process that calls run() is the queue's consumer. It keeps each item in flight until a

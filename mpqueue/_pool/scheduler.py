@@ -13,8 +13,6 @@ Invariants:
     the only job in its batch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math

@@ -4,8 +4,6 @@ The signal handlers never raise, because an exception could interrupt the event 
 settling items.
 """
 
-from __future__ import annotations
-
 import math
 import signal
 import threading

@@ -8,8 +8,6 @@ SQLAlchemy's events reveal which sessions the jobs use and which statements they
 session is examined, because it may belong to a background thread or task, or to the parent process.
 """
 
-from __future__ import annotations
-
 import gc
 import re
 import sys

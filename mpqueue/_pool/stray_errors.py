@@ -11,8 +11,6 @@ There are five such errors, and each means that some of the job's work was not d
 This module adds these errors to the list `errors`, which the worker checks after each job.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import gc
@@ -29,7 +27,6 @@ _CANCELED = "<canceled>."
 _WARNINGS = (
     rf"coroutine (?!'{_CANCELED}).* was never awaited|.*: a batch was dropped without commit"
 )
-_TASK_SET = "_all_tasks" if sys.version_info < (3, 12) else "_scheduled_tasks"
 _UNRETRIEVED = r"\w+ exception was never retrieved"
 UNRETRIEVED_NOTE = (
     "no code retrieved this exception from its asyncio task or future; await that task, or call "
@@ -78,12 +75,11 @@ def install() -> None:
     # Also watch asyncio's logger. The job's handler can create event loops of its own, and those
     # report their errors only there.
     logging.getLogger("asyncio").addFilter(_on_log_record)
-    if sys.version_info >= (3, 14):
-        import asyncio
+    import asyncio  # The supervisor does not need this module, which is slow to import.
 
-        _register_tasks(asyncio.BaseEventLoop)
-        if uvloop := sys.modules.get("uvloop"):
-            _register_tasks(uvloop.Loop)
+    _register_tasks(asyncio.BaseEventLoop)
+    if uvloop := sys.modules.get("uvloop"):
+        _register_tasks(uvloop.Loop)
 
 
 def allow_cancellation(task: Any, coroutine: object) -> None:
@@ -140,8 +136,8 @@ def collect_write_error(error: object, path: object = None, *, certain: bool = F
 def _register_tasks(loop_class: Any) -> None:
     """Add the new tasks of `loop_class` to the set that collect_kept_tasks() reads.
 
-    Since Python 3.14, asyncio no longer adds its tasks to that set. It uses an internal list, which
-    omits the tasks that are done.
+    asyncio adds only third-party tasks to that set. It keeps its own tasks in an internal list,
+    which omits those that are done.
     """
     original = loop_class.create_task
 
@@ -178,7 +174,7 @@ def collect_kept_tasks() -> None:
     """
     module = sys.modules.get("asyncio.tasks")
     # Read asyncio's private set of tasks, because asyncio.all_tasks() omits those that are done.
-    tasks = getattr(module, _TASK_SET, None)
+    tasks = getattr(module, "_scheduled_tasks", None)
     for reference in () if tasks is None else tasks.data.copy():
         if (task := reference()) and task._log_traceback and task.get_loop().is_closed():
             message, error = "Task exception was never retrieved", task.exception()

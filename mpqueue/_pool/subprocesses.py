@@ -4,8 +4,6 @@ When a worker crashes or times out, the supervisor kills its subprocesses too. I
 acked while its subprocess was running, the failure of a later job could thus destroy its work.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import subprocess

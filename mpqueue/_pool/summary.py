@@ -1,7 +1,5 @@
 """The job counts and exit status of one run of a supervisor."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from mpqueue._pool import CORRUPT, DEAD_LETTERS, IO_ERROR, UNDECODABLE

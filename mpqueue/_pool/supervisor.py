@@ -5,8 +5,6 @@ arrives, or a deadline passes. Subclasses decide how a job is passed to a child 
 is read. This module handles timeouts, shutdown and waiting for another consumer to exit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import select
@@ -152,7 +150,7 @@ class Supervisor(ABC):
         self.summary.signal = self.shutdown.signal
 
     def _run_steps(self) -> None:
-        # Keep this loop out of the `try` statement in run(). On Python 3.13 and 3.14, a signal
+        # Keep this loop out of the `try` statement in run(). On Python 3.14, a signal
         # handler that raises at the end of an iteration could otherwise skip its `finally` clause.
         while self._step():
             pass

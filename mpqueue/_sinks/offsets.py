@@ -18,8 +18,6 @@ I5  An item stays overtaken even if the write of the later item failed, or a fai
     imply that X has item 6.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Exponential backoff with jitter, so that clients do not all retry at the same time."""
 
-from __future__ import annotations
-
 import random
 
 

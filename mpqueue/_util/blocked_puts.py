@@ -7,8 +7,6 @@ random strings that identify the `mpqueue exec` process and the command. The par
 is the socket's name. Any local user can see that name, but cannot pose as a job without JOB.
 """
 
-from __future__ import annotations
-
 import _socket
 import contextlib
 import os

@@ -4,8 +4,6 @@ The status is lost if SIGCHLD is ignored, or if other code has reaped the child.
 `subprocess.Popen` then report the status 0.
 """
 
-from __future__ import annotations
-
 import os
 from subprocess import Popen
 from typing import Any

@@ -1,7 +1,5 @@
 """Postpone the exception of a signal handler until the interrupted code reaches a safe point."""
 
-from __future__ import annotations
-
 
 class Deferral:
     """Lets code ask a signal handler to postpone its exception until end() is called.

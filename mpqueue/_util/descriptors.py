@@ -1,7 +1,5 @@
 """Open, lock and close file descriptors safely, and set the owner and mode of new files."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -3,8 +3,6 @@
 native/python/handle/waiter.c imports this module only after gevent.monkey has been imported.
 """
 
-from __future__ import annotations
-
 import sys
 import sysconfig
 import time

@@ -1,7 +1,5 @@
 """Represent bytes in JSON."""
 
-from __future__ import annotations
-
 import base64
 
 

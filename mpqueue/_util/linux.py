@@ -4,8 +4,6 @@ The C core keeps its equivalents in native/base/linux.c. This module must import
 library, because the script in process_reaper.py loads it without the package.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl
@@ -54,7 +52,7 @@ def process(pid: int) -> Process | None:
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
         parent, group, session = int(fields[1]), int(fields[2]), int(fields[3])
         return Process(pid, fields[0].decode(), parent, group, session, int(fields[19]))
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return None
 
 
@@ -62,7 +60,7 @@ def is_pending(pid: int, number: int) -> bool:
     """Return whether a signal is pending for a process, or False if that cannot be read."""
     try:
         mask = Path(f"/proc/{pid}/status").read_bytes().split(b"\nShdPnd:")[1].split()[0]
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return False
     return bool(int(mask, 16) >> (number - 1) & 1)
 
@@ -173,7 +171,7 @@ def _inherits_orphans() -> bool:
 
         subreaper = ctypes.c_int(1)
         _libc().prctl(_PR_GET_CHILD_SUBREAPER, ctypes.byref(subreaper), 0, 0, 0)
-    except (ImportError, OSError):  # Python was built without ctypes or linked statically.
+    except ImportError, OSError:  # Python was built without ctypes or linked statically.
         return True
     return os.getpid() == 1 or bool(subreaper.value)
 
@@ -187,7 +185,7 @@ def boot_id() -> str:
         return override[:39].decode("ascii", "replace")
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text("utf-8").strip()
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return ""
 
 
@@ -477,7 +475,7 @@ def tcp_received_bytes(sock: Any) -> int:
     try:
         info = sock.getsockopt(_IPPROTO_TCP, _TCP_INFO, 136)
         return int(struct.unpack_from("Q", info, 128)[0])  # The field tcpi_bytes_received.
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return 0
 
 
@@ -485,7 +483,7 @@ def tcp_state(sock: Any) -> int | None:
     """Return the state of a connection, or None if `sock` is not an open TCP socket."""
     try:
         return int(sock.getsockopt(_IPPROTO_TCP, _TCP_INFO, 1)[0])
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return None
 
 

@@ -3,8 +3,6 @@
 An application can have an instance of a class only if it has imported that class's module.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

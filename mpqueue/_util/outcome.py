@@ -1,7 +1,5 @@
 """Extend an error message with the changes that the failed call had already made."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

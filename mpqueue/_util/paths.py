@@ -40,7 +40,7 @@ def lexists(path: str | os.PathLike[str]) -> bool:
     """Return whether the path exists. Unlike `os.path.lexists()`, propagate I/O errors."""
     try:
         os.lstat(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     return True
 
@@ -52,7 +52,7 @@ def file_type(path: str | os.PathLike[str]) -> int:
     """
     try:
         return stat.S_IFMT(os.stat(path).st_mode)
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, PermissionError:
         return 0
     except OSError as error:
         if error.errno not in (errno.ELOOP, errno.ENAMETOOLONG):

@@ -1,7 +1,5 @@
 """Format counts with the correct singular or plural form."""
 
-from __future__ import annotations
-
 _SINGULAR = {"are": "is", "were": "was"}
 
 

@@ -9,8 +9,6 @@ Each worker or command leads its own session, and the reaper kills the whole ses
 the process group would miss programs such as timeout(1), which start a group of their own.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

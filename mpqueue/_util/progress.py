@@ -1,7 +1,5 @@
 """Let long operations report their progress to the command that runs them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 

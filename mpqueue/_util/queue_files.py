@@ -82,7 +82,7 @@ def has_segments(directory: str | os.PathLike[str]) -> bool:
     """Return whether a directory has a segment file and is not being destroyed."""
     try:
         names = os.listdir(directory)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     return "destroyed" not in names and any(map(SEGMENT_NAME.fullmatch, names))
 

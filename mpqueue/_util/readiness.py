@@ -4,8 +4,6 @@ These functions use poll(), because select() rejects a descriptor of 1,024 or hi
 counts as ready if it has an error or its peer has closed it. The next read or write reports that.
 """
 
-from __future__ import annotations
-
 import select
 from collections.abc import Iterable
 from typing import Any

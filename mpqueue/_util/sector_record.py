@@ -1,14 +1,9 @@
 """Store a small JSON object in one disk sector, with a checksum that detects torn writes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
-from typing import TypeVar
 
 from mpqueue import _native
-
-T = TypeVar("T")
 
 SIZE = 512
 """The size of a sector record in bytes. Disks write a sector of this size atomically."""
@@ -24,7 +19,7 @@ def pack(values: Mapping[str, object]) -> bytes:
     return text + b"%016x\n" % _native.xxh64(text)
 
 
-def unpack(slot: bytes, kind: Callable[..., T]) -> T | None:
+def unpack[T](slot: bytes, kind: Callable[..., T]) -> T | None:
     """Decode a sector's JSON object, and pass its fields to `kind` as keyword arguments.
 
     Return the result, or None if the sector is corrupt or `kind` does not accept the fields.
@@ -34,5 +29,5 @@ def unpack(slot: bytes, kind: Callable[..., T]) -> T | None:
         return None
     try:
         return kind(**json.loads(text))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None

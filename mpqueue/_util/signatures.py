@@ -1,7 +1,7 @@
 """Inspect the parameters of an application's functions."""
 
 import inspect
-import sys
+from annotationlib import Format
 from collections.abc import Callable
 
 
@@ -11,9 +11,5 @@ def signature_of(function: Callable[..., object]) -> inspect.Signature:
     For a decorated function, this is the signature of the wrapper. The original function's
     signature is not used, because the decorator may supply some of its arguments.
     """
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        # Do not evaluate the annotations, which may use names that only a type checker imports.
-        return inspect.signature(function, follow_wrapped=False, annotation_format=Format.STRING)
-    return inspect.signature(function, follow_wrapped=False)
+    # Do not evaluate the annotations, which may use names that only a type checker imports.
+    return inspect.signature(function, follow_wrapped=False, annotation_format=Format.STRING)

@@ -5,8 +5,6 @@ one attempt every 100 ms, so it almost always misses the gap between the consecu
 another connection. It also delays Python's signal handlers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import math
@@ -15,12 +13,10 @@ import sqlite3
 import time
 import weakref
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from mpqueue._util import linux
 from mpqueue._util.deadlines import monotonic
-
-T = TypeVar("T")
 
 _POLL_S = 0.001
 # A writer locks one of these bytes: the RESERVED byte of the database file or, in WAL mode, the
@@ -32,7 +28,7 @@ _writers: dict[object, str] = {}
 os.register_at_fork(after_in_child=_writers.clear)
 
 
-def retry(
+def retry[T](
     connection: sqlite3.Connection, call: Callable[[], T], limit_ms: int = 0, write_lock: str = ""
 ) -> T:
     """Repeat `call` while the database is locked, until the connection's busy timeout expires.
@@ -55,7 +51,7 @@ def retry(
         cursor.execute(f"PRAGMA busy_timeout = {timeout_ms}").fetchall()
 
 
-def _poll(call: Callable[[], T], deadline: float, ticket: object, write_lock: str) -> T:
+def _poll[T](call: Callable[[], T], deadline: float, ticket: object, write_lock: str) -> T:
     while monotonic() < deadline:
         waiting = [each for each, path in _writers.copy().items() if path == write_lock]
         ahead = waiting.index(ticket) if ticket in waiting else 0

@@ -7,8 +7,6 @@ The format is a JSON list, compressed with zlib. The zlib checksum detects a tor
 after the compressed data are ignored.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json
@@ -27,7 +25,7 @@ def load(path: Path) -> list[Any]:
     """Return the list that save() wrote, or an empty list if the file is missing or unreadable."""
     try:
         return list(json.loads(zlib.decompress(read_file(path))))
-    except (MpqueueError, OSError, ValueError, zlib.error):
+    except MpqueueError, OSError, ValueError, zlib.error:
         return []
 
 

@@ -1,12 +1,8 @@
 """Find the threads of this process, including those that libraries such as Qt have started."""
 
-import gc
 import itertools
-import operator
 import sys
 import threading
-from types import FrameType
-from typing import Any
 
 from mpqueue._native import thread_key
 
@@ -29,21 +25,9 @@ class _Current(threading.local):
 current = _Current()
 
 
-def current_frames() -> dict[int, FrameType]:
-    """Return the innermost frame of each thread that is inside a Python function."""
-    if sys.version_info >= (3, 12) or not gc.isenabled():
-        return sys._current_frames()
-    # Early releases of Python 3.11 can deadlock if garbage is collected during _current_frames().
-    # Disable the collector for that call. map() makes all three calls in C, so that no other thread
-    # can run or fork while the collector is disabled.
-    calls: list[Any] = [gc.disable, sys._current_frames, gc.enable]
-    frames: dict[int, FrameType] = list(map(operator.call, calls))[1]
-    return frames
-
-
 def running_ids() -> set[int]:
     """Return the identifiers of the threads that are inside a Python function."""
-    return set(current_frames())
+    return set(sys._current_frames())
 
 
 def live_ids() -> set[int | None]:

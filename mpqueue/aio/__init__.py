@@ -16,8 +16,6 @@ child, `close()` does nothing and other calls raise `Closed`. The underlying `Qu
 there and can be wrapped again.
 """
 
-from __future__ import annotations
-
 from mpqueue.aio.consumer import AsyncConsumer
 from mpqueue.aio.queue import AsyncQueue
 

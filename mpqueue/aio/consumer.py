@@ -5,8 +5,6 @@ notification descriptor. The callback reserves items for the waiters in order un
 nothing, after which the descriptor is no longer readable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys
@@ -14,9 +12,7 @@ import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
-from typing import Any, Generic, Self, TypeAlias, overload
-
-from typing_extensions import TypeVar
+from typing import Any, Self, overload
 
 from mpqueue._checks.blame import is_shutdown_since
 from mpqueue._core.consumer import Consumer, Item
@@ -27,14 +23,12 @@ from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
 from mpqueue.aio.throttle import RESERVES_PER_ITERATION, Throttle
 from mpqueue.exceptions import Closed, ConsumerBusy, Corrupt, MpqueueError, Sealed
 
-T = TypeVar("T", default=bytes)
-R = TypeVar("R")
-Waiters: TypeAlias = OrderedDict[asyncio.Future[Any], Callable[[], Any]]
+type Waiters = OrderedDict[asyncio.Future[Any], Callable[[], Any]]
 
 _STALL_CHECK_S = 0.5
 
 
-class AsyncConsumer(Generic[T]):
+class AsyncConsumer[T = bytes]:
     """The consumer of an `AsyncQueue`, created by `AsyncQueue.consumer()`.
 
     ``async with`` opens and closes the consumer. Any number of tasks may reserve concurrently, and
@@ -234,7 +228,7 @@ class AsyncConsumer(Generic[T]):
     def __aiter__(self) -> _Items[T]:
         return _Items(self)
 
-    async def _take(self, take: Callable[[], R | None], timeout: float | None) -> R | None:
+    async def _take[R](self, take: Callable[[], R | None], timeout: float | None) -> R | None:
         deadline = deadline_of(timeout)
         polling = timeout == 0
         if (polling or not self._waiters) and not self._throttle.admit():
@@ -257,7 +251,7 @@ class AsyncConsumer(Generic[T]):
         self._throttle.reset()
         return await self._wait_in_order(take, deadline)
 
-    async def _wait_in_order(
+    async def _wait_in_order[R](
         self, take: Callable[[], R | None], deadline: float | None
     ) -> R | None:
         loop = self._watch()
@@ -504,7 +498,7 @@ class AsyncConsumer(Generic[T]):
         return f"<mpqueue.aio.AsyncConsumer of {self._queue.path!r}{state}>"
 
 
-class _Items(LoopState[T]):
+class _Items[T = bytes](LoopState[T]):
     """The iterator of one `async for` statement."""
 
     _statement = "async for"
@@ -571,6 +565,6 @@ def _as_list(found: Any) -> list[Item[Any]]:
     return found if isinstance(found, list) else [found]
 
 
-def _expire(future: asyncio.Future[R | None]) -> None:
+def _expire[R](future: asyncio.Future[R | None]) -> None:
     if not future.done():
         future.set_result(None)

@@ -4,22 +4,17 @@ The interpreter joins pool threads at exit, so no call may block indefinitely. L
 into calls of at most `WAIT_INTERVAL` seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from mpqueue._checks.executors import OWN_THREAD_PREFIX
 from mpqueue._core.stdlib_compat import check_timeout
 from mpqueue._native import process_key
 from mpqueue.exceptions import Closed
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 THREADS = 4
 WAIT_INTERVAL = 0.25
@@ -34,7 +29,7 @@ class ThreadPool:
         self._process = process_key()
         self._pool = ThreadPoolExecutor(THREADS, thread_name_prefix=OWN_THREAD_PREFIX)
 
-    def start(
+    def start[**P, R](
         self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs
     ) -> asyncio.Future[R]:
         """Run `function` in a thread and return its future. Raise Closed in a forked child.

@@ -9,8 +9,6 @@ that it must wait for. Each event loop gets its own coordinator, so a put that w
 when its loop closed cannot block the puts of a later loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

@@ -6,16 +6,12 @@ the put then waits for it in a thread. Concurrent puts share that flush, except 
 policy. `put_many()` always performs both steps in a thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import functools
 import weakref
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Generic, Self, Unpack, overload
-
-from typing_extensions import Buffer, TypeVar
+from collections.abc import Buffer, Callable, Iterable, Mapping
+from typing import Any, Self, Unpack, overload
 
 from mpqueue import _native
 from mpqueue._checks import uncommitted
@@ -28,11 +24,8 @@ from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
 from mpqueue.aio.put_coordinator import PutCoordinator, Turn
 from mpqueue.exceptions import Corrupt, Full, LockTimeout
 
-T = TypeVar("T", default=bytes)
-R = TypeVar("R")
 
-
-class AsyncQueue(Generic[T]):
+class AsyncQueue[T = bytes]:
     """Wraps a `Queue` for use with asyncio.
 
     Opening a `Queue` can block, especially after a system crash. Open it before the loop starts, or
@@ -289,7 +282,7 @@ class AsyncQueue(Generic[T]):
             if isinstance(key, bytes):  # Skip a str, which cannot have come from `Item.key`.
                 self.queue._check_key(key)
 
-    async def _claim_in_order(
+    async def _claim_in_order[R](
         self,
         turn: Turn,
         claim: Callable[[float], R],

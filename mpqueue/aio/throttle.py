@@ -7,8 +7,6 @@ can delay the loop if they are slow to process. Reserves are therefore also limi
 in each iteration.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

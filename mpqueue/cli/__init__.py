@@ -1,7 +1,5 @@
 """The `mpqueue` command: run a subcommand and convert its outcome to an exit code."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Callable, Sequence
@@ -93,6 +91,6 @@ def _report_errors(command: Callable[[], int]) -> int:
     finally:
         try:
             sys.stdout.flush()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             discard(sys.stdout.fileno())  # The flush at exit must not fail or block.
     return code

@@ -5,8 +5,6 @@ arguments, `run(args)` to return its exit code, and `EXAMPLES` for --help and th
 startup fast, only the module of the requested subcommand is imported.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import itertools
@@ -176,15 +174,6 @@ class Parser(argparse.ArgumentParser):
         # later "file not found" error print the secret.
         if name == "--key-file" and value in self._hidden:
             raise exit_codes.UsageError(f"{name}: there is no such file; pass a key file's path")
-
-    def _match_arguments_partial(self, actions: Any, arg_strings_pattern: str) -> list[int]:
-        # In `forward PATH --once URL`, Python 3.11 would conclude at --once that the optional URL
-        # was omitted. Leave optional positional arguments unmatched until after the option, as
-        # Python 3.13 does. In `arg_strings_pattern`, "O" stands for an option.
-        counts = super()._match_arguments_partial(actions, arg_strings_pattern)
-        while counts and not counts[-1] and arg_strings_pattern.startswith("O", sum(counts)):
-            counts.pop()
-        return counts
 
     def error(self, message: str) -> NoReturn:
         """Exit with a usage error, replacing possible secrets in `message` with "...".

@@ -8,7 +8,7 @@ codec=...)`` accepts a codec or one of these names:
 - "msgpack" (`Msgpack`): MessagePack. Requires the ``msgpack`` extra.
 - "numpy" (`Numpy`): arrays in .npy format.
 - "unsafe-pickle" (`UnsafePickle`): any picklable object. Decoding can run arbitrary code.
-- "NAME+zstd" (`Zstd`): the codec NAME with compression. Requires the ``zstd`` extra.
+- "NAME+zstd" (`Zstd`): the codec NAME with compression.
 
 Other names are looked up in the entry point group ``mpqueue.codecs``. `Aes` (encryption) and
 `Msgspec` (type validation) need arguments, so they must be passed as objects.
@@ -17,8 +17,6 @@ A queue records only the codec's name, which identifies the stored format. Codec
 format, such as ``Json()`` and ``Msgspec(Job)``, share a name and can read each other's items.
 Optional libraries are imported when a codec that needs them is created.
 """
-
-from __future__ import annotations
 
 from mpqueue.codecs.arrays import Numpy
 from mpqueue.codecs.base import Codec

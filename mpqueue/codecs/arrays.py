@@ -5,8 +5,6 @@ Object arrays require pickle and are rejected. Most queues contain few distinct 
 and parsed headers are cached.
 """
 
-from __future__ import annotations
-
 import io
 from functools import lru_cache
 from math import prod

@@ -1,16 +1,10 @@
 """The codec protocol and the base class of the built-in codecs."""
 
-from __future__ import annotations
-
-from collections.abc import Mapping
-from typing import Any, Protocol, Self, TypeVar
-
-from typing_extensions import Buffer
-
-T = TypeVar("T")
+from collections.abc import Buffer, Mapping
+from typing import Any, Protocol, Self
 
 
-class Codec(Protocol[T]):
+class Codec[T](Protocol):
     """The interface that ``Queue(path, codec=...)`` expects. Inheriting from it is optional.
 
     Both methods must be thread-safe. To pickle a `Queue`, its codec must be picklable.
@@ -91,5 +85,5 @@ class Base:
         return f"{type(self).__name__}({', '.join(map(repr, self._arguments))})"
 
 
-def _construct(cls: type[T], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> T:
+def _construct[T](cls: type[T], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> T:
     return cls(*args, **kwargs)

@@ -1,19 +1,26 @@
 """A codec that compresses the output of another codec."""
 
-from __future__ import annotations
-
 import threading
-from typing import Any, Generic, Literal, TypeVar, overload
+from typing import Any, Literal, overload
 
 from mpqueue._native import body_of
-from mpqueue._util.extras import library
 from mpqueue.codecs.base import Base, Codec
 from mpqueue.codecs.encrypted import is_encrypted
 
-T = TypeVar("T")
+
+def _import_zstd() -> Any:
+    try:
+        from compression import zstd
+    except ImportError as error:
+        raise ImportError(
+            f"the Zstd codec needs compression.zstd, which cannot be imported ({error}); "
+            "use a Python that was built with libzstd",
+            name="compression.zstd",
+        ) from error
+    return zstd
 
 
-class Zstd(Base, Generic[T]):
+class Zstd[T](Base):
     """Compresses each item with Zstandard after encoding it with another codec.
 
     Args:
@@ -23,7 +30,7 @@ class Zstd(Base, Generic[T]):
             larger items, so a small compressed item cannot exhaust memory.
 
     Raises:
-        ImportError: The ``zstd`` extra is not installed.
+        ImportError: Python was built without the `compression.zstd` module.
         ValueError: An argument is out of range, or `inner` encrypts its output.
 
     Example::
@@ -45,7 +52,7 @@ class Zstd(Base, Generic[T]):
     ) -> None:
         if not max_size >= 0:
             raise ValueError(f"max_size must be at least 0 bytes, got {max_size}")
-        self._zstd = library("zstandard", "zstd")
+        self._zstd = _import_zstd()
         if isinstance(inner, str):
             from mpqueue.codecs.registry import lookup
 
@@ -60,7 +67,7 @@ class Zstd(Base, Generic[T]):
         self._inner = inner
         self._level = level
         self._max = max_size
-        # Compressor and decompressor objects are not thread-safe.
+        # Each thread has its own compressor, so that threads can compress in parallel.
         self._local = threading.local()
 
     def encode(self, value: T, /) -> bytes:
@@ -84,7 +91,9 @@ class Zstd(Base, Generic[T]):
             )
         if not hasattr(self._local, "compressor"):
             self._local.compressor = self._zstd.ZstdCompressor(level=self._level)
-        compressed: bytes = self._local.compressor.compress(plain)
+        compressed: bytes = self._local.compressor.compress(
+            plain, self._zstd.ZstdCompressor.FLUSH_FRAME
+        )
         return compressed
 
     def decode(self, body: bytes, /) -> T:
@@ -97,17 +106,23 @@ class Zstd(Base, Generic[T]):
             The decoded value.
 
         Raises:
-            ValueError: The uncompressed size is not recorded or exceeds `max_size`.
-            zstandard.ZstdError: The body is not a valid Zstandard frame.
+            ValueError: The body is not exactly one frame, or its uncompressed size is not recorded
+                or exceeds `max_size`.
+            compression.zstd.ZstdError: The frame is corrupt.
         """
-        size: int = self._zstd.frame_content_size(body)
-        if size < 0:
+        size: int | None = self._zstd.get_frame_info(body).decompressed_size
+        if size is None:
             raise ValueError("the Zstandard frame does not record its uncompressed size")
         if size > self._max:
             raise ValueError(
                 f"the item has {size} bytes when decompressed, but max_size is {self._max}; "
                 "increase max_size in the consumer"
             )
-        if not hasattr(self._local, "decompressor"):
-            self._local.decompressor = self._zstd.ZstdDecompressor()
-        return self._inner.decode(self._local.decompressor.decompress(body, allow_extra_data=False))
+        # Limit the output, because the size in the header of a corrupt frame may be too small.
+        decompressor = self._zstd.ZstdDecompressor()
+        plain = decompressor.decompress(body, max_length=size + 1)
+        if not decompressor.eof or decompressor.unused_data:
+            raise ValueError(
+                f"the {len(body)} bytes of the item are not exactly one Zstandard frame"
+            )
+        return self._inner.decode(plain)

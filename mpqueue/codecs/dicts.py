@@ -1,7 +1,5 @@
 """Detect dict subclasses, such as the forms of web frameworks, that lose values when encoded."""
 
-from __future__ import annotations
-
 import marshal
 from collections.abc import Iterator
 from contextlib import suppress

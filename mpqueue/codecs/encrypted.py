@@ -22,15 +22,11 @@ E3  The tag also authenticates the 36-byte header, the queue's UUID and the code
     therefore drop, repeat or reorder items, but cannot forge or modify a body.
 """
 
-from __future__ import annotations
-
 import os
 import struct
-from collections.abc import Mapping
+from collections.abc import Buffer, Mapping
 from functools import cached_property, lru_cache
-from typing import Any, Generic, Literal, TypedDict, TypeVar, Unpack, overload
-
-from typing_extensions import Buffer
+from typing import Any, Literal, TypedDict, Unpack, overload
 
 from mpqueue._native import body_of
 from mpqueue._util.extras import library
@@ -55,8 +51,6 @@ class _Keys(TypedDict, total=False):
     key_file: str | bytes | os.PathLike[str] | os.PathLike[bytes] | None
 
 
-T = TypeVar("T")
-
 _SUFFIX = "+aes"
 FORMAT_VERSION = 1
 SALT_BYTES = 16
@@ -71,7 +65,7 @@ DEAD_LETTER_ADVICE = (
 )
 
 
-class Aes(Base, Generic[T]):
+class Aes[T](Base):
     """Encrypts each item with AES-256-GCM after encoding it with another codec.
 
     Encryption adds 52 bytes per item. Keys are never pickled and never appear in messages. To pass
@@ -201,7 +195,7 @@ class Aes(Base, Generic[T]):
         return f"{type(self).__name__}({self.inner!r}, {vars(self).get('ring', self.key_file)!r})"
 
 
-def _unpickle(kind: type[Aes[T]], inner: Codec[T], key_file: str) -> Aes[T]:
+def _unpickle[T](kind: type[Aes[T]], inner: Codec[T], key_file: str) -> Aes[T]:
     """Rebuild a codec. If the keys cannot be loaded, defer the error until the codec is used.
 
     Raising here would hang a `multiprocessing.Pool`, which waits forever for a task that its worker
@@ -209,7 +203,7 @@ def _unpickle(kind: type[Aes[T]], inner: Codec[T], key_file: str) -> Aes[T]:
     """
     try:
         return kind(inner, key_file=key_file)
-    except (ImportError, OSError, ValueError):
+    except ImportError, OSError, ValueError:
         codec = object.__new__(kind)
         codec.name, codec.inner, codec.key_file = f"{inner.name}{_SUFFIX}", inner, key_file
         return codec
@@ -229,7 +223,7 @@ class _Session:
         self.left = SESSION
 
 
-class _Bound(Generic[T]):
+class _Bound[T]:
     """An `Aes` codec that is bound to one queue. It is thread-safe."""
 
     def __init__(

@@ -8,8 +8,6 @@ A failure reason is the text that explains why an item was nacked or dead-letter
 like a body and stored in base64, because the C core expects UTF-8 without NUL.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 from typing import Any
@@ -54,7 +52,7 @@ class FieldCipher:
         """Return the deduplication key, or None if `stored` is not authentic."""
         try:
             return bytes(self._dedup.decrypt(stored, None))
-        except (self._invalid, ValueError):
+        except self._invalid, ValueError:
             return None
 
     def encrypt_reason(self, reason: str) -> str:
@@ -83,6 +81,6 @@ class FieldCipher:
             return stored
         try:
             data = self._reasons.decode(base64.b64decode(stored.removeprefix(PREFIX)))
-        except (ValueError, KeyMismatch):
+        except ValueError, KeyMismatch:
             return UNREADABLE
         return str(data, "utf-8", "ignore")

@@ -15,8 +15,6 @@ K4  Deduplication must survive key rotation, so each queue has one permanent ded
     secret. The mask is all zeros until the first rotation.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Codecs based on the msgpack and msgspec libraries."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import re
@@ -10,15 +8,13 @@ from contextlib import suppress
 from datetime import datetime, time, timezone
 from enum import Enum
 from functools import partial
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Literal
 
 from mpqueue._util.extras import library
 from mpqueue.codecs.base import Base
 from mpqueue.codecs.dicts import dict_subclasses, require_own_items, require_single_values
 from mpqueue.codecs.plain import check_json_keys
 from mpqueue.codecs.schema import fingerprint, has_loose_equality, time_fields
-
-T = TypeVar("T")
 
 _SCALARS = (type(None), bool, int, float, str, bytes, bytearray, memoryview)
 _CONTAINERS = (dict, list, tuple, set, frozenset)
@@ -79,7 +75,7 @@ class Msgpack(Base):
         return self._unpack(body, strict_map_key=False)
 
 
-class Msgspec(Base, Generic[T]):
+class Msgspec[T](Base):
     """Stores JSON or MessagePack, using msgspec to validate each item against a type.
 
     Args:
@@ -201,7 +197,7 @@ def _has_loose_time(value: Any, fields: dict[Any, list[str]]) -> bool:
     return False
 
 
-def _check_decodable(decode: Callable[[bytes], T], body: bytes) -> T:
+def _check_decodable[T](decode: Callable[[bytes], T], body: bytes) -> T:
     """Return the decoded `body`, or raise ValueError.
 
     Both msgpack and msgspec can encode some values that they cannot decode.

@@ -1,13 +1,10 @@
 """Codecs that need only the standard library: bytes, JSON and pickle."""
 
-from __future__ import annotations
-
 import json
 import math
 import re
+from collections.abc import Buffer
 from typing import Any, NoReturn
-
-from typing_extensions import Buffer
 
 from mpqueue._native import body_of
 from mpqueue.codecs.base import Base

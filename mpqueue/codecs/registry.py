@@ -5,8 +5,6 @@ change it. It can therefore select only a codec in `_SAFE`, with or without "+zs
 execute no code while decoding. The caller must request any other codec explicitly.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -143,7 +141,7 @@ def validator(name: str, finite: bool = False) -> Callable[[bytes], object] | No
         if finite and name.removesuffix(_ZSTD) == "json":
             return (FiniteJson() if name == "json" else Zstd(FiniteJson())).decode
         return None if name == "bytes" else recorded(name, "").decode
-    except (OptionsMismatch, ImportError):
+    except OptionsMismatch, ImportError:
         return None
 
 

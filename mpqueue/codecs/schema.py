@@ -6,8 +6,6 @@ order of named fields. Unset attributes are also ignored, so the fingerprint doe
 later version of msgspec adds an attribute.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 
@@ -38,10 +36,7 @@ def has_loose_equality(type: Any) -> bool:
     from msgspec import Struct
     from msgspec.inspect import DataclassType, EnumType, NamedTupleType, StructType, type_info
 
-    try:
-        root = type_info(type)
-    except TypeError:  # msgspec 0.19 can decode a Literal of mixed types, but cannot inspect it.
-        return True
+    root = type_info(type)
     return any(
         isinstance(node, NamedTupleType | EnumType | DataclassType)
         or (isinstance(node, StructType) and node.cls.__eq__ is not Struct.__eq__)

@@ -1,6 +1,6 @@
 """A backend for Django's Tasks API, and the `mpqueue_work` command that runs its tasks.
 
-Requires the `django` extra, and therefore Python 3.12 or later.
+Requires the `django` extra.
 """
 
 from mpqueue._util.extras import library

@@ -1,7 +1,5 @@
 """The task backend, which turns each enqueued task into a queue item."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -1,7 +1,5 @@
 """Keep the state that a task leaves behind from affecting the next task in the same worker."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ A queue item selects one of these tasks by name. It can never choose a module to
 another callable, so write access to a queue does not allow running arbitrary code.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Validate a backend's entry in the `TASKS` setting, without accessing the filesystem."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import re

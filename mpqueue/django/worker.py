@@ -1,7 +1,5 @@
 """The initializer and the handler that run Django tasks in the workers of a pool."""
 
-from __future__ import annotations
-
 import os
 import pkgutil
 import socket

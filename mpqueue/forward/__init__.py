@@ -9,8 +9,6 @@ offset and may receive a batch twice.
 ...     Forwarder(queue, open_sink("redis://broker/0")).run()
 """
 
-from __future__ import annotations
-
 from mpqueue._model.offset import Offset
 from mpqueue.forward.forwarder import Forwarder
 from mpqueue.forward.record import Record, Source

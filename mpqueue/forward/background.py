@@ -1,21 +1,15 @@
 """Call servers from daemon threads, so that one that does not answer cannot block the forwarder."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time
 from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from typing import Generic, TypeVar
-
-P = TypeVar("P", bound=Hashable)
-T = TypeVar("T")
 
 _ANSWER_WAIT_S = 2.0
 
 
-class Peers(Generic[P, T]):
+class Peers[P: Hashable, T]:
     """Probe the servers of a deployment concurrently.
 
     A dead server is normal after a failover, and must not delay every check. If a server does not

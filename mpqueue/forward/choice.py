@@ -1,7 +1,5 @@
 """The operator's answer to a possible loss, which is given with `--acked resend` or `skip`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

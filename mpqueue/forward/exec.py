@@ -17,8 +17,6 @@ The offset in the queue stays unchanged while the forwarder resends acked record
 the progress of a resend. The sink saves that progress separately, in `Command.receipt`.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import re

@@ -6,8 +6,6 @@ I2  Returning an item to the queue with `Feed.release` does not count as a deliv
 I3  At most one batch is reserved ahead of the one that is being sent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterable, Sequence

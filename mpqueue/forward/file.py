@@ -8,8 +8,6 @@ have been restored. The high bits are a checksum of the missing items that the o
 with --acked skip, so that the sink does not report the same items again.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

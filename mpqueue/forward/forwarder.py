@@ -22,8 +22,6 @@ I6  An acked item expires (is deleted from the queue) only if its `retain` perio
     items. The time of the resend is saved, so later runs observe the new period too.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

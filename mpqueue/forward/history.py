@@ -4,8 +4,6 @@ A position is an item's epoch and sequence number, packed into one integer. The 
 forwarder's record of the positions that it has sent. See `_model.forwarding.ledger`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The JSON line format of the file and exec sinks, which `mpqueue put --jsonl` can read."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -3,8 +3,6 @@
 Both `combine()` and `Reporter` identify a server by its address, in the form HOST:PORT.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from mpqueue.forward.redaction import Redactor, secrets_in

@@ -29,8 +29,6 @@ I5  After a rotation, logd expects a new log. If that log ends with records that
     not imply a loss, because another program may have written them after the rotation.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -21,8 +21,6 @@ true:
   was moved to the end of the queue.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from typing import Any

@@ -19,8 +19,6 @@ a rate limit worse. Three rules keep writes large in those cases:
   that size, and try it again at increasing intervals until it succeeds.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Sequence

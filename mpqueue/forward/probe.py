@@ -21,8 +21,6 @@ code, `problem` is usually the one-line summary that identifies a question.
 `_model.forwarding.questions` has the rules that determine which questions --acked answers.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -741,7 +739,7 @@ class Prober:
             return None
         try:
             return Omissions.parse(text) if text else Omissions()
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise SinkRefused(
                 f"the sink's list of lost and dead-lettered items is malformed ({text!r:.60}), so "
                 f"another program may have changed it. {messages.START_OVER}"

@@ -19,8 +19,6 @@ made in the package `_model.forwarding`, whose module `ledger` states the invari
 `mpqueue.forward.probe` defines the terms probe, position, receipt and base.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress

@@ -4,8 +4,6 @@ An item keeps its original ID if it is moved, or if its queue is restored from a
 sent in the `once-id` header, unless the item already has a valid `once-id` header.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import repeat

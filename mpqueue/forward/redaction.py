@@ -4,8 +4,6 @@ A server or proxy can repeat the login in an error reply. `open_sink()` therefor
 and warnings of every broker's sink through a `Redactor`, so the sinks can quote such text freely.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

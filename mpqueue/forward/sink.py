@@ -30,8 +30,6 @@ twice.
 The forwarder wraps any other sink with `adapt()`, which supplies defaults for those attributes.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterator, Sequence

@@ -8,8 +8,6 @@ only the scheme of an ambiguous URL, and `concealing()` removes its other parts 
 errors.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Enforce a timeout on a client library that would otherwise wait indefinitely."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

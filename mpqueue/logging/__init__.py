@@ -11,8 +11,6 @@ Records are stored as JSON and are never pickled. See `encode()`.
 >>> logging.getLogger().addHandler(handler)  # doctest: +SKIP
 """
 
-from __future__ import annotations
-
 from mpqueue.logging.handler import QueueHandler
 from mpqueue.logging.listener import QueueListener
 from mpqueue.logging.record import decode, encode

@@ -12,8 +12,6 @@ depends on the value:
     Enum member             ["enum", [module name, class name], member name]
 """
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import math
@@ -142,10 +140,10 @@ def restore(value: Any, description: Any) -> Any:
                 vars(text := _Object(value)).update(restore(attributes, types))
                 return text
             case list(), [name, *parts] if len(parts) == len(value):
-                return _COLLECTIONS[name](map(restore, value, parts))
+                return _COLLECTIONS[name](map(restore, value, parts, strict=True))
             case dict(), ["dict", *parts] if len(parts) == 2 * len(value):
-                flat = list(map(restore, [*value, *value.values()], parts))
+                flat = list(map(restore, [*value, *value.values()], parts, strict=True))
                 return dict(zip(flat[: len(value)], flat[len(value) :], strict=True))
-    except (ArithmeticError, KeyError, RecursionError, TypeError, ValueError):
+    except ArithmeticError, KeyError, RecursionError, TypeError, ValueError:
         pass
     return value

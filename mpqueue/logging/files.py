@@ -1,7 +1,5 @@
 """Repair the file of a logging handler after a partial write, a failed rollover or a deletion."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import io

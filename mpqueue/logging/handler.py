@@ -5,8 +5,6 @@ handler's lock is not held during a put. The records of several threads can ther
 flush, and a thread that waits for space does not extend the timeouts of the others.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import logging
@@ -380,7 +378,7 @@ def _close_if_replaced(queue: mpqueue.Queue) -> bool:
     """
     try:
         queue._check_path()
-    except (mpqueue.QueueRemoved, mpqueue.Closed):
+    except mpqueue.QueueRemoved, mpqueue.Closed:
         with contextlib.suppress(mpqueue.QueueRemoved):
             queue.close()
     return queue.closed

@@ -14,8 +14,6 @@ afterward. The attempt remains only if the process crashes in between. A record'
 attempts is therefore the number of crashes that it may have caused.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import errno
@@ -552,7 +550,7 @@ class QueueListener(logging.handlers.QueueListener):
         reason = f"cannot be logged: {type(error).__name__}"
         try:
             delivery.item.dead_letter(reason)
-        except (mpqueue.MpqueueError, OSError):
+        except mpqueue.MpqueueError, OSError:
             return False
         del self._unsettled[delivery]
         self.dead_lettered += 1

@@ -5,8 +5,6 @@ which belongs to that handler's `Output`. The record is acked when all its write
 An output's *backlog* is the list of its writes that have failed or are waiting behind a failed one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import hashlib

@@ -5,8 +5,6 @@ serializable. The record's other attributes are stored as JSON values if possibl
 otherwise.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import json
@@ -160,7 +158,7 @@ def encode(record: logging.LogRecord, formatter: logging.Formatter | None = None
     # is not ASCII, which msgspec does not escape, or if msgspec rejects a field's type.
     try:
         body = _encode_fields(msgspec.convert(values, _Fields))
-    except (TypeError, ValueError, msgspec.ValidationError):
+    except TypeError, ValueError, msgspec.ValidationError:
         body = b""
     if not body or not body.isascii():
         body = _as_json(_standard_fields(values))
@@ -182,7 +180,7 @@ def _parse(body: bytes) -> _Fields:
     try:
         try:
             return _decode_fields(body)
-        except (ValueError, msgspec.DecodeError):
+        except ValueError, msgspec.DecodeError:
             # Fall back to json, which accepts lone surrogates and NaN. This also handles an object
             # with unknown fields.
             values = json.loads(str(body, "utf-8"))

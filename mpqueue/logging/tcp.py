@@ -5,8 +5,6 @@ checks ask the kernel for the connection's state, because unread data from the s
 the end of the stream from recv(). Unix sockets need no check, because their first send fails.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

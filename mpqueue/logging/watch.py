@@ -1,7 +1,5 @@
 """Find the logging handlers that a listener can reach, and keep them wrapped while it runs."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import logging.handlers

@@ -7,8 +7,6 @@ waits in the output's backlog. A retry therefore normally involves only the hand
 `watched_handle()` describes the cases in which the calling handler is retried instead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

@@ -7,8 +7,6 @@ a few operations old.
 `inspect` returns items and statistics. `verify` checks all unresolved data for corruption.
 """
 
-from __future__ import annotations
-
 from mpqueue.reader.control import Control, Member
 from mpqueue.reader.files import Cursor, Finding, Meta
 from mpqueue.reader.inspect import Counts, Inspection, QueueRecord, inspect

@@ -5,8 +5,6 @@ file if that file is current (valid and built since the last boot), and otherwis
 file. An item whose state is uncertain counts as unacked, which at worst causes a redelivery.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 

@@ -7,8 +7,6 @@ The control file describes the state of the queue only if it is "current", which
 - The queue has not been restored from a backup since the file was built.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Iterator, Mapping

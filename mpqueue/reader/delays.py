@@ -5,8 +5,6 @@ other delayed items are counted by reading their frames. That scan stops at `del
 position after which no frame has a due time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ array operations. A header's checksum depends on its offset, so other data is no
 frame.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -4,8 +4,6 @@ The files are read rather than mapped, because truncation of a mapped file would
 Recoverable corruption is returned as a `Finding`. An unusable meta file raises an exception.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator, Mapping
 from operator import itemgetter

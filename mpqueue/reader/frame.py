@@ -1,7 +1,5 @@
 """The input (`Source`) and output (`Frame`) of a scan."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

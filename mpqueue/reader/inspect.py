@@ -1,7 +1,5 @@
 """Read the items, options, members and counters of a queue without modifying it."""
 
-from __future__ import annotations
-
 import errno
 import heapq
 import os

@@ -9,8 +9,6 @@ A scan that finds less data reports the difference as missing. There are two cas
   only the flushed items must exist.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from mpqueue._model import layout

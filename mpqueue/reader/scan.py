@@ -42,8 +42,6 @@ W12 A range of missing sequence numbers that is longer than the ack window may i
     unresolved items matches the queue's own count, but reports at least one lost item.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 from itertools import chain

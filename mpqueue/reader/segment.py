@@ -1,7 +1,5 @@
 """List segment files, validate their headers and read their contents in chunks."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterable, Iterator

@@ -13,8 +13,6 @@ before a power cut) or lost:
   the durable watermark.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import NamedTuple

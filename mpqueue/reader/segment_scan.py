@@ -5,8 +5,6 @@ A segment is a file that holds items, and a frame is the stored form of one item
 the other terms and lists the invariants W1 to W12.
 """
 
-from __future__ import annotations
-
 import struct
 import time
 from collections.abc import Callable, Iterator

@@ -8,8 +8,6 @@ The values are not one atomic snapshot. The depth is the number of items put min
 resolved. The resolved items are counted first, so the depth may be too high but not too low.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

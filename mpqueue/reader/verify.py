@@ -4,8 +4,6 @@ A running consumer can reclaim a segment while it is being read. The acks are th
 after the scan, and only items that are still unresolved are reported as lost.
 """
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Container, Iterator, Mapping

@@ -11,8 +11,6 @@ item that reaches `max_attempts` with an unattributed attempt is called a suspec
 isolation.py).
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from typing import Any

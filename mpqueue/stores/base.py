@@ -1,17 +1,15 @@
 """The `Store` protocol, and helpers shared by the on-disk stores."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re
 from collections.abc import Callable, Sequence
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from mpqueue._util import descriptors
 from mpqueue.exceptions import FormatError, MpqueueError, NotAQueue
 
-Op: TypeAlias = tuple[bytes, bytes | None]
+type Op = tuple[bytes, bytes | None]
 """A key and its new value. A value of None deletes the key if it exists."""
 
 

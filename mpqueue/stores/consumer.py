@@ -1,12 +1,8 @@
 """The public interface of a StoreQueue's consumer. role.py has the implementation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from types import EllipsisType
-from typing import Any, Generic, NoReturn, cast
-
-from typing_extensions import TypeVar
+from typing import Any, NoReturn, cast
 
 from mpqueue import stores
 from mpqueue._core.dead_letters import Select
@@ -14,10 +10,8 @@ from mpqueue._core.iteration import IterationMixin, ack_on_read
 from mpqueue.stores.item import StoreItem
 from mpqueue.stores.role import Role
 
-T = TypeVar("T", default=bytes)
 
-
-class StoreConsumer(IterationMixin[T], Generic[T]):
+class StoreConsumer[T = bytes](IterationMixin[T]):
     """The consumer of a `StoreQueue`. It is thread-safe and behaves like `mpqueue.Consumer`.
 
     Create one with `StoreQueue.consumer()`.

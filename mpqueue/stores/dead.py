@@ -1,12 +1,8 @@
 """The dead-letter queue of a StoreQueue, kept in the same store under another key prefix."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Generic
-
-from typing_extensions import TypeVar
+from typing import TYPE_CHECKING, Any
 
 from mpqueue import stores
 from mpqueue._core.dead_letters import DeadLetter, DeadLetters, to_dead_letter
@@ -17,10 +13,8 @@ from mpqueue.stores.item import StoreItem
 if TYPE_CHECKING:
     from mpqueue.reader.inspect import UnfinishedPuts
 
-T = TypeVar("T", default=bytes)
 
-
-class StoreDeadLetters(DeadLetters[T], Generic[T]):
+class StoreDeadLetters[T = bytes](DeadLetters[T]):
     """The `mpqueue.DeadLetters` of a `StoreQueue`. Each move in or out is one atomic commit."""
 
     def __init__(self, queue: stores.StoreQueue[T], letters: stores.StoreQueue[bytes]) -> None:

@@ -15,8 +15,6 @@ I4  When an item becomes a dead letter, the same commit deletes its key. The key
     that key.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence

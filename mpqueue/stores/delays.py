@@ -1,7 +1,5 @@
 """The index of the delayed items in a StoreQueue. The caller holds the queue's state lock."""
 
-from __future__ import annotations
-
 import heapq
 import math
 import time

@@ -7,8 +7,6 @@ with its highest bit set precedes these fields, because SQLite and LMDB do not v
 upgraded store can contain values of both formats.
 """
 
-from __future__ import annotations
-
 import struct
 import time
 import uuid

@@ -8,8 +8,6 @@ If the store is a directory, the presence of the headroom file also shows that t
 to mpqueue.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

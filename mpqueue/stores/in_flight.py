@@ -10,8 +10,6 @@ delivery cannot settle a later one.
 to it (see attempts.py).
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import os
@@ -21,9 +19,7 @@ import weakref
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import Any, Generic, NoReturn
-
-from typing_extensions import TypeVar
+from typing import Any, NoReturn
 
 from mpqueue import stores
 from mpqueue._checks import blame
@@ -36,7 +32,6 @@ from mpqueue.stores.isolation import Isolation
 from mpqueue.stores.item import Delivery, StoreItem
 from mpqueue.stores.ready import OTHERS_PER_FAILURE, ReadyItems
 
-T = TypeVar("T", default=bytes)
 BUSY_LOOP_PAUSE_S = 0.001
 
 # Leases that expire within this many seconds of each other count as expiring together. This is far
@@ -51,7 +46,7 @@ POLL_S = 1.0
 BUSY_POLL_S = 0.001  # The polling interval while another thread loads or settles an item.
 
 
-class InFlight(Generic[T]):
+class InFlight[T = bytes]:
     """The in-memory part of the consumer's implementation. No method here calls the store."""
 
     def __init__(self, queue: stores.StoreQueue[T], consumer: stores.StoreConsumer[T]) -> None:

@@ -26,8 +26,6 @@ I6  After several items fail together, all of their isolated retries may take at
     Without the rule, each suspect would pause delivery for its full time limit.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 

@@ -1,15 +1,11 @@
 """The items that a StoreConsumer delivers."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Generic, Self
-
-from typing_extensions import TypeVar
+from typing import Any, Self
 
 from mpqueue import stores
 from mpqueue._checks import blame, uncommitted, unwinding
@@ -20,8 +16,6 @@ from mpqueue._model import extension, layout
 from mpqueue._native import interrupts, signals_handled
 from mpqueue.exceptions import Closed, ConsumerGone, StaleItem, UnsettledItem
 from mpqueue.stores.entry import Entry
-
-T = TypeVar("T", default=bytes)
 
 
 @dataclass(slots=True, eq=False)
@@ -49,7 +43,7 @@ class Delivery:
     committing: bool = False
 
 
-class StoreItem(Generic[T]):
+class StoreItem[T = bytes]:
     """One delivery of an item from a `StoreQueue`. It behaves like `mpqueue.Item`.
 
     ``with item:`` acks the item when the block succeeds and nacks it when the block raises. During

@@ -6,8 +6,6 @@ put fails if the pages in use would exceed `map_size`. Moving or delaying an ite
 is allowed up to twice `map_size`. Other commits, such as acks, may use the entire map.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

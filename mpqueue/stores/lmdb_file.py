@@ -7,8 +7,6 @@ SIGBUS, so this module reads the list from the file. The structure names are tho
 0.9 and 1.0.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Iterator
@@ -36,7 +34,7 @@ def is_truncated(path: str, page_size: int, last_page: int) -> bool:
     with descriptors.closing(os.open(path, os.O_RDONLY)) as fd:
         try:
             return sum(page in missing for page in _free_pages(fd, page_size)) < len(missing)
-        except (struct.error, OverflowError):
+        except struct.error, OverflowError:
             # The file lacks a page of LMDB's list of free pages, or that list has no root page.
             return True
 

@@ -1,7 +1,5 @@
 """An in-memory store, for tests and for queues that need not outlive their process."""
 
-from __future__ import annotations
-
 import threading
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence

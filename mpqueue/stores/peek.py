@@ -6,8 +6,6 @@ The items that are to be delivered after a demoted item are therefore read direc
 without advancing the read position. native/consumer/peek.c has the same rule.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain, takewhile
 from typing import Any

@@ -5,8 +5,6 @@ after it had read a later one. The first thread to take the commit lock writes t
 waiting threads in one commit, except under the "sync" policy, which commits each put separately.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time
@@ -15,9 +13,7 @@ from contextlib import ExitStack
 from copy import copy
 from functools import cache
 from itertools import compress, repeat
-from typing import TYPE_CHECKING, Any, Generic, Literal, Unpack, cast, overload
-
-from typing_extensions import TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Unpack, cast, overload
 
 from mpqueue import _native
 from mpqueue._checks.interrupts import Condition, defer_signals
@@ -50,8 +46,6 @@ from mpqueue.stores.put import Put
 from mpqueue.stores.reentry import ReentryGuard
 from mpqueue.stores.stats import Counters
 
-T = TypeVar("T", default=bytes)
-
 NOT_WRITTEN = (NoSpace, LockTimeout, Closed, QueueRemoved, FormatError)
 # On a full queue, a small put lets an older, larger put have the free space first. If no space is
 # freed for this many seconds, the small put stops giving way. This is less than PUT_WARN_SECONDS,
@@ -59,7 +53,7 @@ NOT_WRITTEN = (NoSpace, LockTimeout, Closed, QueueRemoved, FormatError)
 _NO_PROGRESS_S = 3.0
 
 
-class ProducerMixin(StdlibMixin[T], Generic[T]):
+class ProducerMixin[T = bytes](StdlibMixin[T]):
     """The methods of `StoreQueue` that add items. `StoreQueue` initializes the attributes."""
 
     capacity: int | None

@@ -1,7 +1,5 @@
 """The state of a put that is waiting for its commit."""
 
-from __future__ import annotations
-
 from mpqueue.stores.base import Op
 
 

@@ -1,7 +1,5 @@
 """Remove the corrupt items that are found when a StoreQueue is opened."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from mpqueue._model import extension, layout

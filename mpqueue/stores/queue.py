@@ -7,8 +7,6 @@ I1  The state lock is not held during a call to the store, except in a child jus
 I2  An item moves to or from the dead-letter queue in a single commit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -17,10 +15,8 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from copy import copy
 from types import SimpleNamespace
-from typing import Any, Generic, Literal, Self
+from typing import Any, Literal, Self
 from weakref import WeakValueDictionary, finalize, proxy, ref
-
-from typing_extensions import TypeVar
 
 from mpqueue._checks.interrupts import Condition, defer_signals
 from mpqueue._core.stdlib_compat import check_timeout
@@ -52,8 +48,6 @@ from mpqueue.stores.role import Role
 from mpqueue.stores.session import witness_of
 from mpqueue.stores.stats import Counters, stats_of
 
-T = TypeVar("T", default=bytes)
-
 Durability = Literal["sync", "group", "none"]
 
 _CIPHER = struct.Struct("<I16s")  # The ID and fingerprint of an encryption key.
@@ -61,7 +55,7 @@ _CIPHER = struct.Struct("<I16s")  # The ID and fingerprint of an encryption key.
 _OPEN: WeakValueDictionary[int, StoreQueue[Any]] = WeakValueDictionary()
 
 
-class StoreQueue(ProducerMixin[T], Generic[T]):
+class StoreQueue[T = bytes](ProducerMixin[T]):
     """A queue with most of the API of `mpqueue.Queue`, kept in a `Store` and used by one process.
 
     The options have the same meaning as for `mpqueue.Queue`, but only the codec's name is stored,

@@ -34,8 +34,6 @@ The other is a "deferred" item: it may have crashed the consumer, and has been p
 other ready items until its turn to be retried comes (see isolation.py).
 """
 
-from __future__ import annotations
-
 import bisect
 import os
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Detect a call from a finalizer that would wait for a lock held by its own thread."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from threading import get_ident
 from typing import Any, NoReturn

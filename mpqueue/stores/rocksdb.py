@@ -1,7 +1,5 @@
 """A store backed by RocksDB."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -8,8 +8,6 @@ This module reserves items, and settle.py settles them. "The lock" is the queue'
 *retry* is a queued item that has been delivered before. See ready.py for the delivery order.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 import sys
@@ -17,9 +15,6 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import chain, islice, takewhile
-from typing import Generic
-
-from typing_extensions import TypeVar
 
 from mpqueue._checks import blame
 from mpqueue._checks.interrupts import defer_signals
@@ -37,8 +32,6 @@ from mpqueue.stores.peek import peek_after_retry
 from mpqueue.stores.ready import OTHERS_PER_FAILURE
 from mpqueue.stores.settle import SettleMixin
 
-T = TypeVar("T", default=bytes)
-
 _ISOLATION_POLL_S = 0.1
 # While a reserve searches for a ready item, it dead-letters the items that have no attempts left,
 # which takes time. The search may continue for this many seconds after the timeout has expired.
@@ -48,12 +41,12 @@ _OVERTIME_S = 0.25
 _DISCARD_BATCH = 256
 
 
-def _unreserve_all(items: list[StoreItem[T]], _: object = None) -> None:
+def _unreserve_all[T](items: list[StoreItem[T]], _: object = None) -> None:
     for item in items:
         item._unreserve()
 
 
-class Role(SettleMixin[T], Generic[T]):
+class Role[T = bytes](SettleMixin[T]):
     """The implementation of a `StoreConsumer`."""
 
     # ---- reserving

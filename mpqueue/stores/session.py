@@ -14,8 +14,6 @@ I3  The lock is released only after the library's handles are closed. A handle t
     could overwrite or delete files that the next owner has written.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

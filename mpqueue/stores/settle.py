@@ -1,15 +1,11 @@
 """The methods of a StoreConsumer that settle items: acks, nacks, requeues and dead letters."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
 from itertools import chain
-from typing import Any, Generic
-
-from typing_extensions import TypeVar
+from typing import Any
 
 from mpqueue import stores
 from mpqueue._checks import blame, uncommitted
@@ -27,11 +23,10 @@ from mpqueue.stores.entry import ATTEMPTS, ITEMS, KEYS, key_of
 from mpqueue.stores.in_flight import BUSY_LOOP_PAUSE_S, InFlight
 from mpqueue.stores.item import Delivery, StoreItem
 
-T = TypeVar("T", default=bytes)
 _DEAD_LETTER_RETRY_S = 10.0
 
 
-class SettleMixin(InFlight[T], Generic[T]):
+class SettleMixin[T = bytes](InFlight[T]):
     """Ends deliveries, and writes their outcome to the store."""
 
     def ack(self, item: StoreItem[T], durable: bool = False) -> None:
@@ -473,7 +468,7 @@ class SettleMixin(InFlight[T], Generic[T]):
         self._forget(seqs)
 
 
-def _checked(item: StoreItem[T]) -> StoreItem[T]:
+def _checked[T](item: StoreItem[T]) -> StoreItem[T]:
     if not isinstance(item, StoreItem):
         raise TypeError(f"expected an item of this queue, got {type(item).__name__}")
     return item

@@ -1,7 +1,5 @@
 """A store backed by SQLite."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -5,8 +5,6 @@ zero, and so are the fields that apply only to `mpqueue.Queue`, such as the segm
 counts.
 """
 
-from __future__ import annotations
-
 import time
 from bisect import bisect_left
 from collections import defaultdict

@@ -15,8 +15,6 @@ I3  Every put updates the totals in the database, even if its commit is not dura
     puts. They would be reported as lost although they had survived.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

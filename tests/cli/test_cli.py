@@ -3,8 +3,6 @@
 The tests run processes that are connected by pipes. Each test has its own queue directory.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

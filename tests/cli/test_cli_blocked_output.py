@@ -4,8 +4,6 @@ Real processes with default buffering write to a pipe that is already full. Each
 once it is asleep.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """A running `get` or `logd` follows the options that `mpqueue set` changes."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

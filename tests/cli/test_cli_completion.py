@@ -1,7 +1,5 @@
 """Test the completion scripts in real shells, and the manual page with groff."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -4,8 +4,6 @@ Without the key, it must neither reveal an item nor add a plaintext one. The tes
 processes and search the queue's files for plaintext.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """If stdout fails, the exit code and the messages must say what was stored or done."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -4,8 +4,6 @@ To cover startup, a process signals itself at a chosen import. Other tests send 
 subcommand is working or blocked.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

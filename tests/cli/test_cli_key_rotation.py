@@ -1,7 +1,5 @@
 """A running consumer never dead-letters an item because a producer has rotated the key."""
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

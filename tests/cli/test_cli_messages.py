@@ -3,8 +3,6 @@
 The tests compare the limits, names and numbers in the output with those of the library.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

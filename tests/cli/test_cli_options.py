@@ -4,8 +4,6 @@ Each option in the argument parser is given zero, negative, huge, malformed and 
 rejected value must exit with code 2 and must not create or change a queue.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

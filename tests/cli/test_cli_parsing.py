@@ -1,7 +1,5 @@
 """Unit tests for the CLI's value parsers, stream formats and argument parser."""
 
-from __future__ import annotations
-
 import argparse
 import functools
 import io

@@ -1,7 +1,5 @@
 """`put` and `import` leave input in the pipe until it is stored, so `get` cannot ack it early."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select

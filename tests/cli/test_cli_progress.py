@@ -1,7 +1,5 @@
 """Subcommands show progress bars and formatted tables on a terminal, and nowhere else."""
 
-from __future__ import annotations
-
 import os
 import pty
 import sys

@@ -1,7 +1,5 @@
 """No subcommand prints a secret that was passed in the wrong place."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

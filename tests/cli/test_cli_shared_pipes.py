@@ -1,7 +1,5 @@
 """Commands that write to the same pipe do not mix their items, even if one of them is killed."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

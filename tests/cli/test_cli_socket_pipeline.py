@@ -1,7 +1,5 @@
 """Two mpqueue commands that are connected by a Unix socket, as in ksh, lose and change nothing."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """`mpqueue stats --html` writes a self-contained page with the same values as stats()."""
 
-from __future__ import annotations
-
 import subprocess
 from html.parser import HTMLParser
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`doctor` reports refused puts and blocked deliveries, and the remedies that it prints work."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

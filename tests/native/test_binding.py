@@ -4,8 +4,6 @@ The API tests run against a copy of the package that is built with sanitizers. P
 objects with malloc so that AddressSanitizer can track them.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 from pathlib import Path

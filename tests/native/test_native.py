@@ -1,7 +1,5 @@
 """Build and run the C tests under the sanitizers and Valgrind."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

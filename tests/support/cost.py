@@ -1,7 +1,5 @@
 """Measure the cost of a call without a clock."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The server uses a temporary directory and by default listens only on a Unix sock
 refuses to run as root, so tests run by root start it as an unprivileged user.
 """
 
-from __future__ import annotations
-
 import atexit
 import functools
 import importlib.util

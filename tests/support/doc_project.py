@@ -3,8 +3,6 @@
 A Python block whose first line is a comment such as `# jobs.py` is the content of that file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import os

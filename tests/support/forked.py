@@ -7,8 +7,6 @@ a normal interpreter shutdown. A command that a fork cannot imitate is started i
 Tests of startup or of import order must use `subprocess`.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

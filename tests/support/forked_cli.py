@@ -4,8 +4,6 @@ A run uses the same entry point as `python -m mpqueue`, but it skips the interpr
 Tests of startup, shutdown and signals must not use it.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

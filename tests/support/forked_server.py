@@ -1,7 +1,5 @@
 """The server of forked.py. Its arguments are a socket descriptor and the modules to import."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import importlib

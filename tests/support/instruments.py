@@ -3,8 +3,6 @@
 Set MPQ_BUILD to reuse one build directory across pytest runs.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -5,8 +5,6 @@ Usage: .ci/run >LOG 2>&1 && python tests/support/results.py LOG
 Run it in the checkout that produced the log, because the table names that checkout's core.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

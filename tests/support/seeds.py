@@ -4,8 +4,6 @@ The seed is 1 by default. Set MPQ_SEED to another number, or to `random`, to try
 get the seed from the `seed` fixture, and Hypothesis uses it automatically.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 

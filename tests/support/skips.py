@@ -5,17 +5,13 @@ tests in that file. It then runs those tests as root with MPQ_REQUIRE_RIG=1, whi
 into a failure unless its reason is listed in EXCUSED.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Generator
-from typing import TypeVar
 
 import pytest
 
 EXCUSED = (
-    "3.12 on",  # the newest interpreter runs these
     "the format cannot hold it",
     "basedpyright is not installed",  # mypy checks the same file
     # Debian packages older servers.
@@ -34,14 +30,15 @@ EXCUSED = (
 )
 # Removed from the environment so that nested pytest runs do not write to the file.
 _SKIPPED_FILE = os.environ.pop("MPQ_SKIPPED_FILE", None)
-Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
 
 def _skips_forbidden() -> bool:
     return os.environ.get("MPQ_REQUIRE_RIG") == "1"
 
 
-def _fail_unexcused_skip(report: Report) -> Report:
+def _fail_unexcused_skip[Report: (pytest.TestReport, pytest.CollectReport)](
+    report: Report,
+) -> Report:
     if report.skipped and _skips_forbidden():
         reason = str(vars(report).pop("wasxfail", report.longrepr))
         if not any(excuse in reason for excuse in EXCUSED):
@@ -51,7 +48,7 @@ def _fail_unexcused_skip(report: Report) -> Report:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call() -> Generator[None, None, None]:
+def pytest_runtest_call() -> Generator[None]:
     """Skip a test of RocksdbStore if rocksdict, which lags behind Python's releases, is missing."""
     try:
         return (yield)

@@ -4,8 +4,6 @@ The ledger lists every record that was sent. A `Base` says where an early range 
 stored, so that the forwarder can keep checking that range.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise, takewhile
 from typing import NamedTuple

@@ -5,8 +5,6 @@ this module perform no I/O. Each result is a `Plan`, whose ranges `mpqueue.forwa
 checks in the sink.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -125,7 +123,7 @@ class Switch(NamedTuple):
         # other names are complete, because the caller checks them later.
         name, confirmed = self.state.name, self.ledger.confirmed
         ends = (found.get(base.uuid, 0) if base.name == name else confirmed for base in self.sent)
-        return self._replace(sent=tuple(map(at_new_address, self.sent, ends)))
+        return self._replace(sent=tuple(map(at_new_address, self.sent, ends, strict=True)))
 
     def resume(
         self,

@@ -1,7 +1,5 @@
 """Encode and read the files `forward` and `logd`, which `mpqueue._core.forward_state` writes."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os
@@ -229,7 +227,7 @@ def read(directory: str | os.PathLike[str], queue: str, name: str = NAME) -> Sta
     try:
         with open(path, "rb") as file:
             state = unpack_header(file.read(sector_record.SIZE))
-    except (FileNotFoundError, IsADirectoryError, PermissionError):
+    except FileNotFoundError, IsADirectoryError, PermissionError:
         return None
     except OSError as error:
         raise OSError(error.errno, error.strerror, path) from None
@@ -240,7 +238,7 @@ def read_progress(directory: Path) -> bytes:
     """Return the contents of the file `progress`, or b"" if it is missing or inaccessible."""
     try:
         return read_file(directory / PROGRESS_NAME)
-    except (FileNotFoundError, PermissionError, FormatError):
+    except FileNotFoundError, PermissionError, FormatError:
         return b""
 
 

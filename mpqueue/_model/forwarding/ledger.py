@@ -37,8 +37,6 @@ Rolling the queue's disk back to a snapshot breaks the invariant. `omissions` ex
 forwarder restores it. `reconciliation` decides how the ledger changes when the forwarder connects.
 """
 
-from __future__ import annotations
-
 import enum
 import operator
 from bisect import bisect_left, bisect_right

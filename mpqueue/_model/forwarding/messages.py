@@ -4,8 +4,6 @@
 not mention a sink or a forwarder, because logd's users have configured neither.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import NamedTuple
 

@@ -13,8 +13,6 @@ without that epoch is trusted only for the records that were confirmed before th
 `Reboots`.
 """
 
-from __future__ import annotations
-
 import json
 import operator
 from collections.abc import Sequence

@@ -19,8 +19,6 @@ A sink can report a possible loss (a `Doubt`) while it is being opened, and need
 operator's answer at once. `Questions.ask_for_sink()` decides on that answer.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from mpqueue._model.forwarding.forward_file import ALL_NAMES, join_scopes, scope_of

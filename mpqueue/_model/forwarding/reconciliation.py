@@ -14,8 +14,6 @@ the `Probe` through these steps, and saves the results:
    those from step 1.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

@@ -8,8 +8,6 @@ or dead-lettered (see `_model.forwarding.omissions`). Each version of that list 
 checksum, and the last valid version is current.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import time

@@ -10,8 +10,6 @@ The disk can also stay full, for example because a snapshot keeps the output fil
 checkpoint cannot assume a rotation, and treats every item after the last remaining line as missing.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import closing, suppress

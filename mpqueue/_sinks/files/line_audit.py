@@ -21,8 +21,6 @@ ledger lists as sent. The forwarder saves the new receipt only after that search
 repeated if a crash interrupts it.
 """
 
-from __future__ import annotations
-
 import os
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Find and read the files that `rotating_file` writes, without changing them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -9,13 +7,12 @@ import stat
 import time
 from collections.abc import Callable, Iterator
 from importlib import import_module
-from typing import BinaryIO, NamedTuple, TypeVar
+from typing import BinaryIO, NamedTuple
 
 from mpqueue import _native
 from mpqueue._util import descriptors, linux
 
 Position = tuple[int, int]
-T = TypeVar("T")
 
 TAIL = 64
 BLANK = (b"", b"\n")  # The contents of an emptied file. `echo > FILE` leaves a newline.
@@ -163,7 +160,7 @@ class Delta(NamedTuple):
     same_tail: bool = False  # Whether the file's last 64 bytes match the hash in the checkpoint.
 
 
-def read(name: str, function: Callable[[BinaryIO], T]) -> T | None:
+def read[T](name: str, function: Callable[[BinaryIO], T]) -> T | None:
     """Open the file `name`, pass it to `function`, and return the result.
 
     A compressed file is decompressed as it is read. Return None if the file is missing, may not be
@@ -171,7 +168,7 @@ def read(name: str, function: Callable[[BinaryIO], T]) -> T | None:
     """
     try:
         fd = os.open(name, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return None
     with descriptors.closing(fd):
         if not stat.S_ISREG(os.fstat(fd).st_mode):

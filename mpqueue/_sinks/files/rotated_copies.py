@@ -24,8 +24,6 @@ depends on the state of F:
   that the previous F was renamed.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

@@ -10,8 +10,6 @@ Each file is renamed once, to F.YYYYMMDD-HHMMSS-MICROSECONDS in UTC. The writer 
 its checkpoint before the rename, so the names increase even if the clock is set back.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -41,8 +41,6 @@ an older copy. P is then rewound, so that those entries can be written again:
 See `rotated_copies` for the checks that follow a rotation by another program.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """Choose the `Database` adapter for a connection."""
 
-from __future__ import annotations
-
 import sqlite3
 import sys
 

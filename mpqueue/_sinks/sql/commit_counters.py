@@ -35,8 +35,6 @@ I9  The operator accepts a loss by deleting the file of copies. The next check r
     from the rows, so any loss after that check is detected again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

@@ -12,8 +12,6 @@ I3  In PostgreSQL, a transaction that contains only mpqueue's statements runs at
     level.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

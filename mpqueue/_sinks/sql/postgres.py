@@ -3,8 +3,6 @@
 No statement is prepared, because a connection pooler may run the next one in another session.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import weakref

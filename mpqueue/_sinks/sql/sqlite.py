@@ -1,7 +1,5 @@
 """The `Database` adapter for sqlite3 connections."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sqlite3
@@ -121,8 +119,8 @@ class Sqlite:
 
     @property
     def _always_open(self) -> bool:
-        """Whether sqlite3 begins a transaction after each commit (autocommit=False, 3.12+)."""
-        return getattr(self._connection, "autocommit", None) is False
+        """Whether sqlite3 begins a transaction after each commit (autocommit=False)."""
+        return self._connection.autocommit is False
 
     def _begin(self) -> None:
         """Begin a transaction and take SQLite's write lock, after any threads already waiting."""
@@ -226,9 +224,7 @@ class Sqlite:
         """Implement `Database.require_transaction`."""
         self._require_same_file()
         connection = self._connection
-        begins = connection.isolation_level is not None
-        if getattr(connection, "autocommit", None) is True:
-            begins = False
+        begins = connection.isolation_level is not None and connection.autocommit is not True
         if not (connection.in_transaction or begins or self._always_open):
             raise no_transaction()
 

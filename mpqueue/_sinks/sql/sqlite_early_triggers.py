@@ -12,8 +12,6 @@ called *early* triggers, run in that interval:
 Other AFTER triggers on the watched table run after the outbox's; see `sqlite_triggers`.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import sys

@@ -14,8 +14,6 @@ each commit. That requires a scan of pg_class. If pg_class is large, pg_locks is
 only the tables that the transaction has locked are listed.
 """
 
-from __future__ import annotations
-
 from mpqueue._sinks.sql.database import Database, WeakDurability, text
 
 # If pg_class has more pages than this (about 1,500 rows), read pg_locks instead of scanning it.

@@ -13,7 +13,6 @@ _LIBRARIES = (
     "msgpack",
     "prometheus_client",
     "rocksdict",
-    "zstandard",
 )
 # The rest of mpqueue never imports these modules, and they have large dependencies.
 _OMITTED = ("mpqueue.__main__", "mpqueue.cli", "mpqueue.django", "mpqueue.otel", __name__)

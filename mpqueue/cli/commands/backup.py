@@ -1,7 +1,5 @@
 """`mpqueue backup`: create a consistent copy of a queue, even while it is in use."""
 
-from __future__ import annotations
-
 import argparse
 
 import mpqueue

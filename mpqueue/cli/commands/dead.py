@@ -1,7 +1,5 @@
 """`mpqueue dead`: list, show, retry or drop dead letters."""
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """`mpqueue destroy`: delete a queue that no process has open."""
 
-from __future__ import annotations
-
 import argparse
 import os
 

@@ -3,8 +3,6 @@
 --resolved adds the acked items that are still on disk. Dead letters are not included.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from select import PIPE_BUF

@@ -3,8 +3,6 @@
 See `mpqueue.forward.forwarder` for the delivery guarantees.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

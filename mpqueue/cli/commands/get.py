@@ -14,8 +14,6 @@ counted get has acked an item, it therefore exits with status 0 even in these ca
 - The queue reports an I/O error. The error is printed on stderr.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import io
@@ -24,7 +22,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 import mpqueue
 from mpqueue._util import progress
@@ -55,7 +53,6 @@ mpqueue get jobs -n all --jsonl > jobs.jsonl
 mpqueue get jobs --follow
 """
 
-T = TypeVar("T")
 
 BATCH = 256
 FILE_BATCH = 4096  # Output to a file is synced after each batch, so use larger batches for it.
@@ -470,7 +467,7 @@ def _extend_until_corruption(
             items += more
 
 
-def _wait(attempt: Callable[..., T], timeout: float | None, writer: _ItemWriter) -> T:
+def _wait[T](attempt: Callable[..., T], timeout: float | None, writer: _ItemWriter) -> T:
     """Call `attempt` until its result is true or `timeout` seconds pass, and return the result.
 
     Raise BrokenPipeError if the reader closes stdout during the wait. Raise Sealed if the queue is

@@ -1,7 +1,5 @@
 """`mpqueue import`: put items from `mpqueue export` or from another library's queue."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import gc
@@ -165,7 +163,7 @@ def run(args: argparse.Namespace) -> int:
                 else:
                     importer.start_flush(background)
             importer.finish()
-        except (exit_codes.UsageError, CodecError):
+        except exit_codes.UsageError, CodecError:
             first_step = "correct the error that is reported below, and then "
             raise
         except TooLarge:
@@ -322,7 +320,7 @@ class _Importer:
         before, self._floor = self.done, None
         try:
             self._put_all(entries[first:])
-        except (KeyboardInterrupt, exit_codes.Terminated):
+        except KeyboardInterrupt, exit_codes.Terminated:
             # If a signal arrives during a put, its exception can be raised after the item has been
             # stored. Count that item, because the resumed import would otherwise put it again.
             if queues.put_count(self._queue, self._put) > self._put:
@@ -398,7 +396,7 @@ class _Importer:
             identity = self._identity(id, metadata.enqueued_at / 1e9 if metadata else 0, content)
             try:
                 seq, ticket = claim(body, headers, 0, identity, None, metadata, True)
-            except (Full, LockTimeout, NoSpace, ValueError):
+            except Full, LockTimeout, NoSpace, ValueError:
                 yield entry
                 continue
             if ticket != self._ticket:

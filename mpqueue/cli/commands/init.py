@@ -1,7 +1,5 @@
 """`mpqueue init`: create a queue with the given options."""
 
-from __future__ import annotations
-
 import argparse
 
 from mpqueue.cli.support import arguments, exit_codes, key_file, output

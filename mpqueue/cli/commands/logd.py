@@ -5,8 +5,6 @@ queue, for example because one of them was restored from a backup, logd may repe
 `mpqueue.forward.log_writer` and `mpqueue._sinks.files.rotating_file` for crash recovery.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """`mpqueue metrics`: export Prometheus metrics to stdout, to a file or over HTTP."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import socket

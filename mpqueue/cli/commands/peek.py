@@ -1,7 +1,5 @@
 """`mpqueue peek`: list items by sequence number, which can differ from the order of delivery."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import time

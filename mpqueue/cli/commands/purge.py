@@ -1,7 +1,5 @@
 """`mpqueue purge`: discard a queue's items, but keep its dead letters."""
 
-from __future__ import annotations
-
 import argparse
 
 from mpqueue._util.plural import count

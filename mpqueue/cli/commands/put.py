@@ -1,7 +1,5 @@
 """`mpqueue put`: put items from stdin as they arrive, or put a whole file as one item."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import errno

@@ -3,8 +3,6 @@
 See `mpqueue.outbox` for the delivery guarantees.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

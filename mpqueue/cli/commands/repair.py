@@ -1,7 +1,5 @@
 """`mpqueue repair`: remove corrupt items from a queue and quarantine them in corrupt/."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`mpqueue seal`: reject further puts, so that the consumer stops once the queue is drained."""
 
-from __future__ import annotations
-
 import argparse
 
 from mpqueue.cli.support import arguments, exit_codes, queues

@@ -1,7 +1,5 @@
 """`mpqueue set`: durably change a queue's options for all processes."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

@@ -1,7 +1,5 @@
 """`mpqueue stats`: print a queue's statistics without taking the consumer role."""
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import errno

@@ -1,7 +1,5 @@
 """`mpqueue top`: monitor queues continuously without attaching to them."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

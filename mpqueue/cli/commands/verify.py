@@ -1,7 +1,5 @@
 """`mpqueue verify`: check a queue for corruption without modifying it."""
 
-from __future__ import annotations
-
 import argparse
 
 from mpqueue._util.plural import count

@@ -1,7 +1,5 @@
 """`mpqueue work`: run a Python function for each item in a pool of worker processes."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import math

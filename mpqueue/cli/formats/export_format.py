@@ -12,8 +12,6 @@ not be exported. Exports from earlier versions have neither hashes nor a trailer
 Both commands also accept `--frame u32`, which carries only the bodies.
 """
 
-from __future__ import annotations
-
 import base64
 import functools
 import itertools
@@ -319,7 +317,7 @@ def _from_line(line: bytes) -> framing.Entry | None:
                     "",
                 ),
             )
-    except (ValueError, msgspec.DecodeError):
+    except ValueError, msgspec.DecodeError:
         pass
     return framing.parse_json_line(_from_json, line)
 
@@ -393,7 +391,7 @@ def _key(value: Mapping[str, Any]) -> bytes | None:
             key = base64.b64decode(value["key_base64"], validate=True)
         elif key is not None:
             key = key.encode()
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         raise framing.InvalidEntry("has a key that is not valid text or base64") from None
     return None if key is None else framing.checked_key(key)
 
@@ -431,7 +429,7 @@ def _history(value: Mapping[str, Any]) -> bytes:
     try:
         (first_at, first), (last_at, last) = found
         texts = [text.encode()[:1000] for text in (first, last)]
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         raise framing.InvalidEntry("has failures that are not two [time, reason] pairs") from None
     times = [_time(when, "a failure time") for when in (first_at, last_at)]
     return extension.pack_history(*zip(times, texts, strict=True))

@@ -1,7 +1,5 @@
 """Read and write streams of items: lines, NUL-terminated, JSON Lines or length-prefixed."""
 
-from __future__ import annotations
-
 import argparse
 import base64
 import functools
@@ -225,7 +223,7 @@ def parse_json_line(parse: Callable[[Mapping[str, Any]], Entry], line: bytes) ->
     try:
         text = line.decode()
         value, end = _decode_prefix(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     else:
         if end == len(text) and type(value) is dict:
@@ -407,7 +405,7 @@ def checked_key(key: bytes) -> bytes:
 def _parse_object(line: bytes) -> dict[str, Any]:
     try:
         value = json.loads(line, object_pairs_hook=_unique_fields)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         value = None
     if not isinstance(value, dict):
         if line.strip() in (b"{", b"["):

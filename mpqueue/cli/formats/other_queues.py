@@ -4,8 +4,6 @@ These packages need not be installed, and their files are not modified. Pickles 
 class or function are rejected, because loading them could execute code.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os
@@ -87,7 +85,7 @@ def _convert_errors(path: str, items: Iterator[ForeignItem]) -> Iterator[Foreign
     """
     try:
         yield from items
-    except (UsageError, OSError):
+    except UsageError, OSError:
         raise
     except Exception as error:
         raise UsageError(f"{path} is corrupt ({error!r}); earlier items were put") from None

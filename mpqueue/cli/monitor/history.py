@@ -4,8 +4,6 @@ The history is stored in an attribute of the HTML report. Each run reads it from
 and appends a sample, so a cron job can build a chart without a server or a separate data file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The self-contained report of `mpqueue stats --html`, with inline SVG charts and no scripts."""
 
-from __future__ import annotations
-
 import html
 import os
 import re

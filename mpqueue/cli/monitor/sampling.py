@@ -1,7 +1,5 @@
 """Read-only snapshots of a queue, and the rates between two snapshots."""
 
-from __future__ import annotations
-
 import os
 import time
 from bisect import bisect_left

@@ -1,7 +1,5 @@
 """The text report and the interactive display of `mpqueue top`."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal
@@ -198,7 +196,7 @@ def _refresh(screen: _Screen, signals: SignalPipe, paths: Sequence[str], interva
         if screen.wait(signals, due - time.monotonic()):
             return
         if time.monotonic() >= due:
-            changes = list(map(_updated, changes, paths))
+            changes = list(map(_updated, changes, paths, strict=True))
             due = time.monotonic() + interval
 
 

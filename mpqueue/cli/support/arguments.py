@@ -1,7 +1,5 @@
 """Argument types, shared arguments, and the queue options that the command line accepts."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

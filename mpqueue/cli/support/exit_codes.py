@@ -1,7 +1,5 @@
 """Exit codes, and the exceptions that map to them."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import signal

@@ -5,8 +5,6 @@ output, because copy_file_range(2), which `cat` uses, does not update the shared
 A job that opened /dev/stdout would also truncate the file.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

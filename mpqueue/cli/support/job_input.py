@@ -9,8 +9,6 @@ A pipeline such as `exec A | put A` has two hazards:
 The functions here give `exec` and `work` the information that they need to prevent both.
 """
 
-from __future__ import annotations
-
 import functools
 
 import mpqueue

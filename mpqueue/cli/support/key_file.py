@@ -4,8 +4,6 @@ The functions in this module apply only the encryption layer of a codec. For exa
 write the items of a "json+aes" queue as serialized JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

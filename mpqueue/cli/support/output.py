@@ -1,7 +1,5 @@
 """Output helpers. Data goes to stdout and diagnostics go to stderr."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

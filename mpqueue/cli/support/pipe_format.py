@@ -24,8 +24,6 @@ Locks at other offsets carry further announcements:
 If the two commands are connected by a socket, the reader refuses the input; see `socket_pipeline`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

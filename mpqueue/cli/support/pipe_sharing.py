@@ -19,8 +19,6 @@ to examine the bytes that other writers left. If the reader has examined them al
 the end of an item, that item is truncated, and the writer stops with an error.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import mmap

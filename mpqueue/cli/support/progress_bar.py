@@ -4,8 +4,6 @@ The bar is drawn when progress is reported, so it needs no thread. The cursor is
 killed command leaves the terminal usable.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """Open and create queues for the subcommands. See `key_file` for encrypted queues."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

@@ -6,8 +6,6 @@ Callers print the lines themselves, because rich would exit with status 1 on a b
 `mpqueue` command, status 1 means that the queue is empty.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import sys

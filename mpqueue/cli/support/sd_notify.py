@@ -3,8 +3,6 @@
 All calls do nothing if NOTIFY_SOCKET is not set.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

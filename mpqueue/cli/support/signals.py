@@ -1,7 +1,5 @@
 """Deliver signals to a subcommand, either as exceptions or through a pipe."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -8,8 +8,6 @@ The writer therefore binds its end to a name in the abstract namespace (see unix
 refuses a peer that has such a name. Other programs are not affected.
 """
 
-from __future__ import annotations
-
 import _socket
 import contextlib
 import os

@@ -5,8 +5,6 @@ therefore only copies the bytes at first, and removes them from the pipe after i
 item. If `put` refuses the item or is killed, the item stays in queue A.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select
@@ -127,7 +125,7 @@ def chunks(
                     remove(kept)
                     kept = b""
                     data = stream.peek(CHUNK)
-            except (KeyboardInterrupt, Terminated):
+            except KeyboardInterrupt, Terminated:
                 if (lost := incomplete() - len(kept)) > 0:
                     report(
                         f"discarded the first {count(lost, 'byte')} of an incomplete item; skip "
@@ -268,7 +266,7 @@ class _Pipe:
         while True:
             try:
                 return linux.tee(self._descriptor, self._writing, size)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 self._readable.poll()
 
     def peek_beyond(self, size: int) -> bytes | None:

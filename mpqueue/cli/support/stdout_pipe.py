@@ -1,7 +1,5 @@
 """Observe the process that reads stdout through a pipe or a socket."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

@@ -17,8 +17,6 @@ no job fails.
 A socket is treated like a pipe whose reader is an ordinary program.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

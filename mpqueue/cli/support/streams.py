@@ -5,8 +5,6 @@ a stream also share that flag, so it can be set at any time. mpqueue does not cl
 because the program that set it could then block unexpectedly.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import sys

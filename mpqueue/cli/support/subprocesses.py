@@ -1,7 +1,5 @@
 """Child processes for `bench` and `demo` that handle signals and errors without tracebacks."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

@@ -1,7 +1,5 @@
 """The options and the reporting that `exec` and `work` share."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

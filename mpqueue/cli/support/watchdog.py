@@ -9,8 +9,6 @@ write, and Python retries the write on the replacement descriptor.
 A process has only one SIGALRM timer, so interrupt_at() uses the same timer for its deadline.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -17,8 +17,6 @@ shows where a removed message was stored. For example, if the bound is 20 and th
 gone, a NATS consumer that has reached only message 15 will never receive the predecessor.
 """
 
-from __future__ import annotations
-
 import bisect
 import heapq
 from collections.abc import Awaitable, Callable, Mapping, Sequence

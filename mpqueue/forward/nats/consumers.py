@@ -23,8 +23,6 @@ all consumers. `old` and `new` are one consumer's counters at the previous and c
 is None if the previous check did not list that consumer.
 """
 
-from __future__ import annotations
-
 import json
 from bisect import bisect
 from collections.abc import Mapping, Sequence
@@ -231,7 +229,7 @@ def load_baselines(text: str) -> dict[str, Baseline]:
             for subject, (consumers, *rest) in json.loads(text).items()
             if subject != "postgres"  # The PostgreSQL sink stores its own data in this JSON.
         }
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         return {}
 
 

@@ -1,7 +1,5 @@
 """Create the NATS stream for `forward --create`, and wait until a new stream is ready."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

@@ -18,8 +18,6 @@ Readers can remove messages during a check, so the order of the requests matters
    may have advanced their counters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import datetime

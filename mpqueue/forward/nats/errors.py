@@ -1,7 +1,5 @@
 """Translate the errors of the NATS client and server into sink errors."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any

@@ -5,8 +5,6 @@
 have disappeared since the previous check, because NATS reports only the total number of removals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto

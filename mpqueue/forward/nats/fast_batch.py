@@ -21,8 +21,6 @@ The server's confirmation of a batch is not sufficient, for two reasons:
   assigned during this connection. A reader has then removed the message already.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import takewhile

@@ -6,8 +6,6 @@ a sign of possible loss, such as a rollback (see `nats.evidence`). Where possibl
 only part of the chain.
 """
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass

@@ -4,17 +4,14 @@ A termination signal can raise an exception in the main thread at any point. A c
 that thread was waiting may then keep running in the event loop until the connection is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from mpqueue._util import signals
 
-T = TypeVar("T")
 _HEARTBEAT_S = 0.25
 
 
@@ -39,7 +36,7 @@ class LoopThread:
         # stop() would wait forever for an event loop that is not running.
         self.thread = thread
 
-    def run(self, work: Coroutine[Any, Any, T], heartbeat: Callable[[], object]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T], heartbeat: Callable[[], object]) -> T:
         """Return the result of `work`, and call `heartbeat` regularly while waiting for it."""
         future = asyncio.run_coroutine_threadsafe(work, self.loop)
         try:

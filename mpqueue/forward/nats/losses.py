@@ -10,8 +10,6 @@ so an inexact list could make it miss a gap. The sink therefore uses the list of
 only if its length agrees with the stream's counters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -12,8 +12,6 @@ new marker therefore changes that id, and the sink checks the stream as it does 
 queues that use the stream share one marker, which is created before they send any message.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

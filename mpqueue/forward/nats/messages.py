@@ -9,8 +9,6 @@ remembers the ids of rejected messages. A message can therefore be dropped as a 
 the stream does not have the original. The sink then resends the message under another id.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The optional checks of the NATS sink, which the NATS user may lack permission to run."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
@@ -125,7 +123,7 @@ class OptionalChecks:
                 cause = "max_consumers is 1, so no reader could have a consumer"
             elif not found:  # The request is idempotent, so several forwarders can send it at once.
                 found = await self._unless_denied(_CREATE, partial(create, config=config))
-        except (NotFoundError, ServiceUnavailableError):
+        except NotFoundError, ServiceUnavailableError:
             raise
         except APIError as error:
             cause = str(error.description)

@@ -27,8 +27,6 @@ The server's other mechanisms cannot replace fast batches, as tests with NATS 2.
   discard a message that the leader confirms.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math
@@ -36,7 +34,7 @@ import re
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import takewhile
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats import fast_batch
@@ -47,8 +45,6 @@ from mpqueue.forward.nats.receipt import Receipt, hash_offset
 from mpqueue.forward.nats.timeout import unless_stalled
 from mpqueue.forward.record import Record
 from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable
-
-T = TypeVar("T")
 
 # A write that sends its records one at a time returns after this fraction of its timeout.
 _SERIAL_SHARE = 0.1
@@ -318,7 +314,7 @@ class Publisher:
         responses = list(takewhile(bool, map(acks.get, range(len(batch)))))
         return responses[: count_accepted(responses)]
 
-    async def _await(self, work: Awaitable[T], timeout_s: float) -> T:
+    async def _await[T](self, work: Awaitable[T], timeout_s: float) -> T:
         """Await `work`, which publishes messages and waits for the expected stream's responses.
 
         If `work` times out and only a different stream has responded, raise SinkRefused instead of

@@ -11,8 +11,6 @@ even if their step was not verified. Those messages count as corrupt unless the 
 them as removed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from time import monotonic
 

@@ -11,8 +11,6 @@ more permissions, conflicts with the readers of a `workqueue` stream, and may re
 other than the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

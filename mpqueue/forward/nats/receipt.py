@@ -23,8 +23,6 @@ receipt cannot hide the loss of a later message.
 A backup that is restored into a running server counts as a restart (see `nats.marker`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 

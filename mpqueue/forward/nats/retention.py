@@ -5,8 +5,6 @@ decision uses an allow list, because NATS adds settings with every release. A st
 only if each of its settings has its default value or is known to be safe.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

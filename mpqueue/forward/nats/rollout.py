@@ -7,8 +7,6 @@ each replica running and up to date under the current settings. A hash of those 
 saved in the receipt, so a replica that goes down later does not stop the forwarder.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

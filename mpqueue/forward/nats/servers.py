@@ -1,7 +1,5 @@
 """Manage the connection to NATS servers, and detect their restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

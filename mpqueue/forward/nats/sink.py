@@ -11,8 +11,6 @@ Some stream settings make the server discard a message that it acknowledges. Set
 any time, so the sink checks them both before and after it sends messages (`nats.retention`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -20,7 +18,7 @@ from collections.abc import Coroutine, Iterator, Sequence
 from concurrent.futures import CancelledError
 from functools import partial
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from nats import errors
 from nats.js import api
@@ -67,8 +65,6 @@ from mpqueue.forward.sink import (
     SinkRefused,
     SinkUnavailable,
 )
-
-T = TypeVar("T")
 
 
 class NatsSubject(BaseSink):
@@ -180,7 +176,7 @@ class NatsSubject(BaseSink):
         self._client.skips_bodies = True
         return self._messages.read_back(first, self._last, self._run)
 
-    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+    def _run[T](self, work: Coroutine[Any, Any, T]) -> T:
         try:
             return self._background.run(work, self._report_progress)
         except CancelledError:

@@ -6,17 +6,13 @@ pending requests without an error. `unless_server_gone()` detects the shutdown, 
 need not wait for the timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 
 from nats import errors
-
-T = TypeVar("T")
 
 # An operation times out unless this many bytes arrive in each timeout period. The responses to a
 # batch of the default size are smaller, so they do not extend the timeout.
@@ -28,7 +24,7 @@ _POLL_S = 1.0
 _POLLS_MAX = 8
 
 
-async def unless_stalled(client: Any, work: Awaitable[T], timeout_s: float) -> T:
+async def unless_stalled[T](client: Any, work: Awaitable[T], timeout_s: float) -> T:
     """Await `work`. Raise TimeoutError if less than 32 KiB arrives in a period of `timeout_s`.
 
     While a message has only partly arrived, any amount of data counts as progress.
@@ -52,7 +48,7 @@ async def unless_stalled(client: Any, work: Awaitable[T], timeout_s: float) -> T
         _abandon(task)
 
 
-async def unless_server_gone(
+async def unless_server_gone[T](
     client: Any, work: Awaitable[T], check_leader: Callable[[], Awaitable[object]]
 ) -> T:
     """Await `work`, but raise as soon as the connection is closed or `check_leader()` raises."""

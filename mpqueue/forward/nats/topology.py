@@ -4,8 +4,6 @@ Unrelated clusters can have the same name, and a cluster has no other identifier
 therefore also logs in to each server, and compares the streams that store the queue's subject.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Explain why a PostgreSQL connection failed, and decide whether retrying can help."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

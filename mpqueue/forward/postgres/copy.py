@@ -5,8 +5,6 @@ Using libpq directly takes two, and the caller can do other work while it waits 
 The caller must enforce a timeout with `mpqueue.forward.watchdog`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import select
 from typing import Any

@@ -6,8 +6,6 @@ the file therefore proves corruption, and PostgreSQL reports an error if an inde
 entry.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 from uuid import UUID

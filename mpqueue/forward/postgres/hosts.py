@@ -8,8 +8,6 @@ The sink also waits while a server in the URL belongs to another cluster. For ex
 host has its own cluster until it is made a standby.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import sys
@@ -71,7 +69,7 @@ def find_rollback_risk(session: Any, expects_standby: bool) -> str:
             f"AND (EXISTS (SELECT FROM {_STANDBYS} UNION ALL SELECT FROM {_STANDBY_SLOTS}) OR %s)",
             [expects_standby],
         )
-    except (psycopg.ProgrammingError, psycopg.NotSupportedError):
+    except psycopg.ProgrammingError, psycopg.NotSupportedError:
         return "a failover, because the replication status cannot be read"
     return ASYNC_FAILOVER if found.rowcount else ""
 
@@ -120,7 +118,7 @@ def identify(session: Any) -> Server:
     query = "SELECT extract(epoch FROM pg_postmaster_start_time()), "
     try:
         found = session.execute(query + "system_identifier FROM pg_control_system()")
-    except (psycopg.ProgrammingError, psycopg.NotSupportedError):
+    except psycopg.ProgrammingError, psycopg.NotSupportedError:
         found = session.execute(query + "NULL")
     started, cluster = found.fetchone()
     info = session.info

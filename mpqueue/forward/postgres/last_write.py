@@ -6,8 +6,6 @@ The item's own row in mpq_message cannot serve this purpose, because readers may
 that row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 from uuid import UUID, uuid5

@@ -32,8 +32,6 @@ The summary also keeps the hash of the dropped bounds until the next drop, becau
 place after a restore has dropped a partition and before it has recreated that partition.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Callable

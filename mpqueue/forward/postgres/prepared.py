@@ -4,8 +4,6 @@ A connection pooler can run each transaction in a different server process, whic
 statement. Statements are therefore prepared only if the session is connected directly.
 """
 
-from __future__ import annotations
-
 import secrets
 from typing import Any
 

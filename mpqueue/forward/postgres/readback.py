@@ -1,7 +1,5 @@
 """Read the rows that mpq_message still has, for example after it was replaced or rewritten."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -118,5 +116,5 @@ def _lacks(text: str | bytes | None, headers: Mapping[str, str]) -> bool:
     try:
         stored = json.loads(as_text(text)) if text else {}
         return any(stored[name] != value for name, value in headers.items() if name != ONCE_ID)
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return True

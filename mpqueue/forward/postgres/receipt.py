@@ -16,8 +16,6 @@ detected separately, because the offset in mpq_source is rolled back with them.
 This module performs no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 from typing import NamedTuple

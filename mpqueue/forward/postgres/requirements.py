@@ -10,8 +10,6 @@ kind. Triggers and table settings can change at any time, so every transaction c
 - If there are triggers, that check also compares a digest of each row with a digest of its record.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 from collections.abc import Sequence

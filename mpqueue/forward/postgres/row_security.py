@@ -10,8 +10,6 @@ offset, or the row with the random value that is part of the table's identity (s
 The next check then finds a mismatch, and the forwarder stops or reconnects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 from uuid import UUID, uuid5

@@ -4,8 +4,6 @@ Each row starts with its number of fields, and each field with its length. The f
 order of `postgres.copy.COLUMNS`. Times are in microseconds since the start of the year 2000.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 from collections.abc import Sequence
@@ -34,7 +32,7 @@ def encode(queue: UUID, batch: Sequence[Record]) -> bytes:
         times = [int((each - EPOCH_S) * 1e6) for each in batch.times]
         fields = repeat(prefix), batch.seqs, repeat(8), times, repeat(_NULL), map(len, batch.bodies)
         parts = [b""] * (2 * len(batch))
-        parts[::2], parts[1::2] = map(_PLAIN.pack, *fields), batch.bodies
+        parts[::2], parts[1::2] = map(_PLAIN.pack, *fields, strict=False), batch.bodies
         return b"".join(parts)
     parts = []
     for (_, seq), body, headers, enqueued_at in batch:

@@ -39,8 +39,6 @@ Both tables are keyed by UUID. The first `--name` under which a queue sends reco
 own UUID. Each later name uses a UUID that is derived from the queue's UUID and that name.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import uuid

@@ -1,7 +1,5 @@
 """Validate a PostgreSQL URL without revealing its password."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -9,8 +9,6 @@ sink then refuses to confirm the item that has this entry's id, so the item stay
 the item was confirmed earlier, the sink only checks that the entry has the item's body.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redis import exceptions as errors

@@ -14,8 +14,6 @@ An entry is *uncertain* if it may have been acked at a time when no check could 
 removed entry is lost if some group has missed it and it is neither acked nor uncertain.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain

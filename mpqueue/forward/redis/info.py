@@ -1,7 +1,5 @@
 """Interpret the results of XINFO STREAM and XINFO GROUPS. This module performs no I/O."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from mpqueue.forward.redis.foreign import entry_offset

@@ -4,8 +4,6 @@ The list is stored as the only entry of a second stream. Any other data type wou
 user to have permission for additional commands.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from mpqueue.forward.redis.info import NO_ID, last_id_of

@@ -4,8 +4,6 @@ The client library finds the primary, and the sink then keeps one connection to 
 not reconnect by itself, because the sink has to check each server before writing to it.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re
@@ -180,7 +178,7 @@ class Primary:
         try:
             # Creating a connection object validates the settings, but does not connect.
             redis.ConnectionPool(**self._settings).make_connection()
-        except (TypeError, errors.RedisError):
+        except TypeError, errors.RedisError:
             raise ValueError(
                 "the Redis client rejects the URL's options; check their names and values, and use "
                 "ssl_ options only with rediss://"

@@ -11,8 +11,6 @@ If no receipt was saved, the sink uses the counters of an empty stream, and ther
 item that was sent. This module performs no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from io import BytesIO
 from typing import NamedTuple
@@ -64,7 +62,7 @@ class Receipt(NamedTuple):
         """Encode the receipt as one integer, with `seq - trimmed` in place of `trimmed`."""
         distance = min(max(0, self.seq - self.trimmed), _DISTANCE_MAX)
         fields = self._replace(trimmed=distance, removed=self.removed % MODULUS)
-        return int.from_bytes(_TAG + b"".join(map(int.to_bytes, fields, _FIELD_BYTES)))
+        return int.from_bytes(_TAG + b"".join(map(int.to_bytes, fields, _FIELD_BYTES, strict=True)))
 
     @classmethod
     def unpack(cls, receipt: int) -> Receipt:

@@ -3,8 +3,6 @@
 This module performs no I/O.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from mpqueue._util.plural import count

@@ -1,7 +1,5 @@
 """Find a primary's replicas in the result of its INFO command."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Decide from INFO and CONFIG GET whether a server is safe. This module performs no I/O."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from mpqueue.forward.sink import SinkRefused

@@ -5,8 +5,6 @@ body in the field `d` and any headers as JSON in `h`. The stream's last id serve
 because Redis accepts only higher ids and remembers the last id even after entries are trimmed.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -5,8 +5,6 @@ in conditions, substitutions and nested shells. The module `simulation` finds th
 module also checks for other mistakes, such as a background command that is never waited for.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import replace

@@ -5,8 +5,6 @@ redirect, and for an error from any URL but the last. With `--location`, it foll
 with a GET request, which has no body.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterable, Iterator

@@ -6,8 +6,6 @@ has the same flaw, and so does `A; B`. Unlike the failures that `simulation` fin
 even if the command checks every exit status, so `set +e` does not turn these checks off.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import takewhile

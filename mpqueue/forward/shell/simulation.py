@@ -11,8 +11,6 @@ batch, and its failure makes the script fail. A script may also run `set +e`. Th
 assumes that the script checks all later exit statuses itself.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ The parser recovers only the structure of a command. It reports no syntax errors
 has already checked the syntax.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -14,9 +12,7 @@ _HERE_DOCUMENT = re.compile(r"""(?ms)(?<!<)<<-? *(['"\\]?)(\w+)['"]?([^\n]*)\n(.
 _QUOTED = r"""'[^']*'|\\.|"(?:\\.|[^"\\])*\""""
 _ANSI_QUOTED = r"\$'(?:\\.|[^'\\])*'"
 _SHELL = r"""['"\\]?(?:(?:a|ba|da|k|mk|rba|z)?sh|\$\{?(?:SHELL|BASH))['")}]*"""
-# The lookaheads in _SHELL_OPTION keep it from matching only a part of an option. Possessive
-# quantifiers would be shorter, but before Python 3.11.5 they match incorrectly if their group can
-# backtrack.
+# The lookaheads in _SHELL_OPTION keep it from matching only a part of an option.
 _HAS_VALUE = r"(?:[-+]\w*[oO]|--rcfile|--init-file)\s"
 _SHELL_OPTION = rf"\s+(?:{_HAS_VALUE}\s*\S+|(?!{_HAS_VALUE})'?[-+][-\w]+'?)(?!\S)"
 _NESTED_SHELL = re.compile(

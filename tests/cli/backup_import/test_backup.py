@@ -4,8 +4,6 @@ One test compares backups with the timestamped logs of real producers and a cons
 rare interleavings by modifying the queue between the steps of a backup.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

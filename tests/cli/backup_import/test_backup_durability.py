@@ -3,8 +3,6 @@
 The test records what each fsync covered. As in POSIX, nothing else is considered durable.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

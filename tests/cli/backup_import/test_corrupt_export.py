@@ -10,6 +10,7 @@ import pytest
 import mpqueue
 from forked_cli import run_cli
 from mpqueue._model import extension, layout
+from mpqueue._util.linux import anonymous_file
 from mpqueue.cli.formats import export_format, framing
 from mpqueue.cli.support.exit_codes import UsageError
 
@@ -60,7 +61,7 @@ def test_new_empty_and_old_exports_can_be_concatenated(spool: Path, data: bytes)
 def read(data: bytes) -> tuple[list[framing.Entry], bool]:
     """Return the entries in `data`, and whether an error was raised."""
     entries: list[framing.Entry] = []
-    with open(os.memfd_create("export"), "rb") as file:
+    with open(anonymous_file("export"), "rb") as file:
         os.pwrite(file.fileno(), data, 0)
         try:
             for batch in export_format.read(file.fileno(), "full", framing.FRAME_MAX):

@@ -1,7 +1,5 @@
 """An item that is edited between `export` and `import` is not a duplicate of the original."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from contextlib import closing

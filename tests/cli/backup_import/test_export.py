@@ -1,7 +1,5 @@
 """An export that ends early is never mistaken for a complete one."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import sys

@@ -3,8 +3,6 @@
 The subcommands run in the test process. Each library creates its own source files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import io

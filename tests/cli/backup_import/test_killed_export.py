@@ -1,7 +1,5 @@
 """An export that is killed while its pipe is full must end in the middle of an item."""
 
-from __future__ import annotations
-
 import os
 import random
 

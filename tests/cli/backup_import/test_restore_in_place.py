@@ -3,8 +3,6 @@
 The main test performs random puts, acks, copies and restores. Its parameter is the seed.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 from pathlib import Path

@@ -3,8 +3,6 @@
 Tests synchronize with commands through a `Barrier` instead of sleeping.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -3,8 +3,6 @@
 The tests run real commands, then check their output, the queue and the dead letters.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

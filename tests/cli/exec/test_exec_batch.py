@@ -3,8 +3,6 @@
 A failing item must not use up the attempts of the other items in its batch.
 """
 
-from __future__ import annotations
-
 import json
 
 import pytest

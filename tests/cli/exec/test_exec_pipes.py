@@ -1,7 +1,5 @@
 """`exec` and `work` do not ack items whose input was not read or whose output was not stored."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -4,8 +4,6 @@ The tests signal the worker while its commands wait at a barrier, then check the
 consumer receives.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

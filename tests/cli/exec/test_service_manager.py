@@ -3,8 +3,6 @@
 A test socket replaces systemd's. See test_shell_howto.py and test_systemd.py for the unit files.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

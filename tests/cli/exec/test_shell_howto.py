@@ -3,8 +3,6 @@
 The examples run in page order in a single directory.
 """
 
-from __future__ import annotations
-
 import configparser
 import os
 import re

@@ -4,8 +4,6 @@ systemd boots in a container on a copy-on-write overlay of the host, runs STEPS 
 status. The host is not modified.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -14,8 +14,6 @@ A bug in a Python module is written into a copy of the installed package, and a 
 Prints one line per bug and a summary. The exit code is 0 only if every bug was caught.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import os

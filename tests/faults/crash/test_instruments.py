@@ -9,8 +9,6 @@ about six times as large. The tests are skipped without a C compiler or ptrace. 
 skip as a failure (skips.py).
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

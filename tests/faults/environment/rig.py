@@ -5,8 +5,6 @@ the machine lacks a prerequisite such as root, loop devices or namespaces. With 
 it fails instead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import hashlib

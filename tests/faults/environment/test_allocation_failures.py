@@ -1,5 +1,6 @@
 """One failed Python allocation neither loses an item nor leaves it in flight."""
 
+import sys
 from pathlib import Path
 from unittest.mock import patch
 
@@ -82,6 +83,8 @@ assert last_failure > 0
     ],
 )
 def test_each_allocation_can_fail(run_python: RunPython, spool: Path, case: str) -> None:
+    if case.startswith("store") and sys.version_info[:2] == (3, 15):
+        pytest.skip("Python 3.15.1 frees an object twice if list.append() runs out of memory")
     run_python(SWEEP, str(spool), *case.split())
 
 

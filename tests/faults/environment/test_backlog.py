@@ -3,8 +3,6 @@
 A child process measures its peak and anonymous resident memory before and after opening the queue.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 The tests cover each size limit: `capacity`, `max_bytes` and `max_segments` (the segment ring).
 """
 
-from __future__ import annotations
-
 import queue as stdlib_queue
 import time
 from pathlib import Path

@@ -3,8 +3,6 @@
 A child process reserves items, tampers with the files, and reports the outcome of each call.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

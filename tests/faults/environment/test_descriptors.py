@@ -1,7 +1,5 @@
 """A process may close descriptors that mpqueue holds, or run without standard streams."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The tests fill a small ext4 or tmpfs filesystem completely. They use the queue f
 so that a SIGBUS fails the test instead of killing pytest.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

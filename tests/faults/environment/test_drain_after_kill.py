@@ -4,8 +4,6 @@ With "sync" and "group" durability, the consumer reads only up to the durable wa
 producer can leave an unpublished or unflushed frame there, which must not hide later items.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

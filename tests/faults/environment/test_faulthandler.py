@@ -4,8 +4,6 @@ Each child process enables faulthandler before, between or after opening queues.
 mapped file or sends itself SIGBUS. The C equivalent is tests/native/shm/test_sigbus_handlers.c.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -4,8 +4,6 @@ Child processes call the API while the test tampers with the directory or its fi
 exit with status 0, which rules out a SIGBUS, a hang and an unexpected exception.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """A handle holds neither memory for the backlog nor the disk space of reclaimed segments."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

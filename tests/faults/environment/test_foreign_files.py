@@ -1,7 +1,5 @@
 """mpqueue never deletes or overwrites a file whose name only resembles one of its own."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

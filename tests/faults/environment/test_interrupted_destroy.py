@@ -1,7 +1,5 @@
 """A new queue can be created at a path where destroy() was killed or is still running."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

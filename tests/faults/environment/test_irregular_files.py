@@ -3,8 +3,6 @@
 Opening a FIFO could block forever, and following a symlink could leave the queue directory.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

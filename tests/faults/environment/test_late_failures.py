@@ -1,7 +1,5 @@
 """A step that fails after an operation has taken effect must not lose or multiply items."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

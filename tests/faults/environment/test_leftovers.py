@@ -1,7 +1,5 @@
 """Temporary segment files of killed processes are removed while the queue remains open."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import mpqueue

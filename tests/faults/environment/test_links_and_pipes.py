@@ -4,8 +4,6 @@ The call must fail with a clear error and leave files outside the queue unchange
 still be present after the original file is restored.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -4,8 +4,6 @@ The tests delete or truncate segments and then open or repair the queue. The con
 from an earlier boot, or missing. Every unacked item must be either delivered or counted as lost.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

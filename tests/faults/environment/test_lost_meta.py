@@ -1,7 +1,5 @@
 """Repair restores a lost `meta` file, and with it every item in the segments."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The paths contain spaces, control characters and invalid UTF-8. They are tested 
 Python API and the CLI.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

@@ -1,7 +1,5 @@
 """The error for a missing segment names a file that existed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 The tests compare directory fingerprints and check that the error message suggests a remedy.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Opening, upgrading and repairing a queue need no free disk space."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

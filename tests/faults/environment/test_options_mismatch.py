@@ -4,8 +4,6 @@ If the difference is safe, the stored value is used and a warning is issued. Oth
 raises OptionsMismatch and changes no files, even if the queue needs recovery.
 """
 
-from __future__ import annotations
-
 import logging
 import pickle
 import shlex

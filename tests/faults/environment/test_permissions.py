@@ -3,8 +3,6 @@
 The tests use child processes that drop root privileges, and a filesystem remounted read-only.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

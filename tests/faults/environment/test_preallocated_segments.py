@@ -4,8 +4,6 @@ The tests truncate, overwrite or replace the segment before its first use, with 
 closed or open. `verify` must report only a warning.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A handle reports another queue at its path, and tolerates other changes of the path."""
 
-from __future__ import annotations
-
 import logging
 import os
 import select

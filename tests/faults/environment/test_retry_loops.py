@@ -1,7 +1,5 @@
 """Calls that retry or wait respect their timeout and can be interrupted."""
 
-from __future__ import annotations
-
 import sysconfig
 from importlib.util import find_spec
 from pathlib import Path

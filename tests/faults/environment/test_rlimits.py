@@ -3,8 +3,6 @@
 Child processes lower their own limits for the duration of each operation.
 """
 
-from __future__ import annotations
-
 import errno
 import subprocess
 import sys

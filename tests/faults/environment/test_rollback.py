@@ -1,7 +1,5 @@
 """A filesystem rollback without a reboot loses nothing silently, even without a repair."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from unittest.mock import patch

@@ -5,8 +5,6 @@ Every item must be delivered once and in per-producer order. Other tests use mou
 make /dev/shm unusable.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ This happens if the process has its own /dev/shm, or if the semaphore was unlink
 while in use. Each child process records the messages that it logs.
 """
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

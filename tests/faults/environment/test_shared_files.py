@@ -3,8 +3,6 @@
 The call must fail with ENOSPC and lose nothing, and `doctor` must say how much space to free.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

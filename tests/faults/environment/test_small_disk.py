@@ -1,7 +1,5 @@
 """A queue keeps working on a nearly full disk, and the amounts that `doctor` states are enough."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

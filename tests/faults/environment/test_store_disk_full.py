@@ -1,7 +1,5 @@
 """A StoreQueue can be opened and drained on a full disk, and accepts puts again afterwards."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -4,8 +4,6 @@ The tests cover separate namespaces, over a thousand processes, a full thin-prov
 clock jumps and a stopped flush leader. The last two are injected with shim.c.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -4,8 +4,6 @@ The test makes the queue directory append-only on ext4, which allows creating fi
 them.
 """
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 A change is visible as soon as it is made, but a power cut can undo it until it has been synced.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -7,8 +7,6 @@ shim.c makes one msync() call fail or stop its process. An injected ext4 error c
 remount.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

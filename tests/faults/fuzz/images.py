@@ -5,8 +5,6 @@ Usage: python images.py DIRECTORY
 The output goes to DIRECTORY/images and DIRECTORY/corpus.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 import tarfile

@@ -1,7 +1,5 @@
 """Use ptrace to check that no interleaving of processes loses, alters or duplicates an item."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -11,8 +11,6 @@ The exit status is 0 on success, 1 on a violation or an internal failure, and 3 
 cannot run the test. In that case the last line gives the reason.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import os

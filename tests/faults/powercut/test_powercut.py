@@ -4,8 +4,6 @@ MPQ_POWERCUT_POINTS sets the number of crash points. The tests are skipped witho
 loop devices. CI treats such a skip as a failure (skips.py).
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,11 +1,8 @@
 """The Django backend, in the project of docs/howto/django.md with an additional application."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal
-import sys
 import textwrap
 from pathlib import Path
 from typing import Any
@@ -15,8 +12,6 @@ import pytest
 import mpqueue
 from databases import Server
 from doc_project import Project
-
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 12), reason="Django 6 runs from 3.12 on")
 
 SETTINGS = """
 from pathlib import Path
@@ -477,12 +472,11 @@ def test_a_draining_pool_leaves_a_newer_task_for_the_next_pool(site: Site, seale
 
 
 def test_an_annotation_can_use_a_name_that_only_type_checkers_import(site: Site) -> None:
-    annotation = "Sequence" if sys.version_info >= (3, 14) else "'Sequence'"
     site.write(
         "shop/tasks.py",
         (site.directory / "shop/tasks.py").read_text() + "from typing import TYPE_CHECKING\n"
         "if TYPE_CHECKING: from collections.abc import Sequence\n"
-        f"@task\ndef typed(values: {annotation}): print(values)\n",
+        "@task\ndef typed(values: Sequence): print(values)\n",
     )
     assert site.python("""
         from django.core.management import call_command

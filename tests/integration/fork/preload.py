@@ -1,7 +1,5 @@
 """Open the queue at $SPOOL on import, as a preloading server does before it forks workers."""
 
-from __future__ import annotations
-
 import os
 
 import mpqueue

@@ -1,7 +1,5 @@
 """Run fork tests in a separate interpreter, away from pytest's threads."""
 
-from __future__ import annotations
-
 import os
 import sys
 import textwrap

@@ -4,8 +4,6 @@ The tests kill a parent whose children inherited its handle. The parent's unfini
 a gap, and its consumer role must become available.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -5,8 +5,6 @@ signal handlers. Most children exit through normal interpreter shutdown, which a
 cleanup of inherited handles.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

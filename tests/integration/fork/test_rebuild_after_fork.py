@@ -4,8 +4,6 @@ The child is not yet a member, so it does not prevent the rebuild. If its put su
 update the obsolete control file and the item would be lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Every item must be delivered in per-producer order, and the counters must be exact.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Worker functions for the fork tests, in a module that spawned processes can import."""
 
-from __future__ import annotations
-
 import ctypes
 import multiprocessing
 import os

@@ -4,8 +4,6 @@ Each server has its own directory and exits with the test process. Stored record
 broker's client library, independently of the sink under test.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -25,6 +23,7 @@ from typing import Any, NamedTuple
 from uuid import UUID, uuid5
 
 import databases
+from mpqueue._native import pidfd_open  # Some builds of Python lack os.pidfd_open().
 
 
 class Stored(NamedTuple):
@@ -237,9 +236,10 @@ class Postgres(Broker):
         first = self.server.processes()[0]
         os.kill(first, signal.SIGSTOP)  # Keep the postmaster from starting or reaping backends.
         os.waitid(os.P_PID, first, os.WSTOPPED)
-        pidfds = [os.pidfd_open(pid) for pid in self.server.processes()]
-        for pidfd in reversed(pidfds):
-            signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+        pids = self.server.processes()
+        pidfds = [pidfd_open(pid) for pid in pids]
+        for pid in reversed(pids):
+            os.kill(pid, signal.SIGKILL)
         for pidfd in pidfds:  # A new server cannot start until all old processes have exited.
             poll = select.poll()
             poll.register(pidfd)

@@ -5,8 +5,6 @@ Every deployment requires a password and flushes each write. The exception is na
 failovers. All waits therefore poll for a state instead of expecting a sequence of events.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

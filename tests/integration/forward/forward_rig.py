@@ -1,7 +1,5 @@
 """Fixtures and helpers that run brokers and `mpqueue forward`."""
 
-from __future__ import annotations
-
 import importlib.util
 import shutil
 import signal

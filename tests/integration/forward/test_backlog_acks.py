@@ -1,7 +1,5 @@
 """While a backlog lasts, the forwarder acks each batch when it records the next one."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Sequence
 from itertools import count

@@ -1,7 +1,5 @@
 """The forwarder uses a broker's evidence of a loss, and claims no more than it has checked."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any

@@ -4,8 +4,6 @@ The tests run `mpqueue forward` against real servers and compare the stored reco
 that were put.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -5,8 +5,6 @@ alarms. The operator passes --acked skip for every switch, and otherwise only if
 a stream that is intact or was deleted on purpose.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A copy of a queue cannot hide a loss by leaving its own offset in the sink."""
 
-from __future__ import annotations
-
 import itertools
 import shutil
 from collections.abc import Sequence

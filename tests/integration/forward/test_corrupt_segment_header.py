@@ -1,7 +1,5 @@
 """Offsets keep increasing if a segment has lost the header that stores its epoch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock

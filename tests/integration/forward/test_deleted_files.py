@@ -1,7 +1,5 @@
 """The deletion of an open output file must never be mistaken for a rotation."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from typing import Any

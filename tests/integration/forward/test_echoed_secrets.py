@@ -1,7 +1,5 @@
 """A server that repeats the login in its reply must not make the forwarder reveal the password."""
 
-from __future__ import annotations
-
 import socket
 import socketserver
 import threading

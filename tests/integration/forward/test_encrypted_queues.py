@@ -1,7 +1,5 @@
 """The forwarder dead-letters invalid ciphertext, stops without a key, and protects plaintext."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from pathlib import Path

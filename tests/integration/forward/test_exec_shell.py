@@ -1,7 +1,5 @@
 """The shell of an `exec:` sink must not hide a failure or print the command."""
 
-from __future__ import annotations
-
 import fcntl
 import functools
 import os

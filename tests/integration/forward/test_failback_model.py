@@ -5,8 +5,6 @@ it may have stored a batch that it never confirmed. The forwarder sees only the 
 A rollback of the queue's disk can also erase the queue's record of what a server received.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import shutil
@@ -120,7 +118,7 @@ class ClusterWorld(World):
                     self.state_file.write_bytes(self.synced)
                     (self.paths[-1] / "progress").write_bytes(self.synced[:512])
                     self.reboot()
-            except (SinkUnavailable, mpqueue.Full):
+            except SinkUnavailable, mpqueue.Full:
                 pass
 
     def attempt(self, batch: int, acked: Any = None) -> None:
@@ -136,7 +134,7 @@ class ClusterWorld(World):
             if not acked:
                 self.attempt(batch, "skip")
             return
-        except (Killed, SinkUnavailable, mpqueue.Full):
+        except Killed, SinkUnavailable, mpqueue.Full:
             # A later run reports this loss, and a failover may have brought the items back by then.
             if forwarder.lost > self.unreported:
                 self.counted |= self.missing()

@@ -6,8 +6,6 @@ retains its acked items and must deliver each item once. The other must count it
 MPQ_FAILOVER_KILLS sets the number of kills for each topology.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """The file sink detects removed lines, and does not mistake a rotation for a loss."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """After a restore, the last line of the output does not prove that the earlier ones exist."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """The checks of a new connection also run between batches and before a run reports success."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import os

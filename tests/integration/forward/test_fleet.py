@@ -1,7 +1,5 @@
 """The multi-machine example, docs/examples/fleet.py, prints the output shown in the docs."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import re

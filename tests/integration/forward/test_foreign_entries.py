@@ -1,7 +1,5 @@
 """Only entries that another client has added to a Redis stream are reported as foreign."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from unittest import mock

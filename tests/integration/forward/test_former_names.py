@@ -1,7 +1,5 @@
 """The items of a former name or UUID are checked as closely as those of the current one."""
 
-from __future__ import annotations
-
 import itertools
 import shutil
 from collections.abc import Callable

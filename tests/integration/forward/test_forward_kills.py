@@ -4,8 +4,6 @@ Two producers put items while the test repeatedly kills the broker and the forwa
 MPQ_FORWARD_KILLS sets the number of broker kills, and the forwarder is killed three times as often.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

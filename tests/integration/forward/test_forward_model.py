@@ -5,8 +5,6 @@ rollbacks, outages, kills, power cuts, restored backups, option changes, changes
 name, and the loss or rollback of the state file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

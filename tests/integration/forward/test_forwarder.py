@@ -1,7 +1,5 @@
 """Tests of the Forwarder behavior that is common to all brokers, using an in-memory sink."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

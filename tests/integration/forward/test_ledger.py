@@ -1,7 +1,5 @@
 """The ledger and the decisions that use it agree with a model that stores every position."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One of the servers in a URL is unreachable or rejects the login, and the others work."""
 
-from __future__ import annotations
-
 import signal
 import socket
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ A file receives each record once, despite kills and rotation. A command accepts 
 through its exit status.
 """
 
-from __future__ import annotations
-
 import errno
 import gzip
 import itertools

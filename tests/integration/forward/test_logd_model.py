@@ -3,8 +3,6 @@
 This model extends `test_forward_model`, and runs the writer of logd on a real file.
 """
 
-from __future__ import annotations
-
 import gzip
 import os
 import shutil

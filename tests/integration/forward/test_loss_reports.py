@@ -1,7 +1,5 @@
 """A signal, a restored backup or another host name must not hide a loss or inflate its count."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Routine operations and common server settings neither lose items nor stop the forwarder."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing, contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A virtual machine that is reverted with its memory gives old offsets to new items."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

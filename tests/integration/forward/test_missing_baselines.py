@@ -1,7 +1,5 @@
 """A sink detects a loss even if the forwarder has no confirmation or receipt for the lost items."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A missing PostgreSQL partition is an outage, so its items stay queued."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

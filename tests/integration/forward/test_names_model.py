@@ -1,7 +1,5 @@
 """No sequence of names and brokers hides the loss of a single stream, such as a failed shard's."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 from typing import Any

@@ -3,8 +3,6 @@
 A single server stands in for the cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """The NATS sink works with a real cluster that is reloaded or is still creating the stream."""
 
-from __future__ import annotations
-
 import json
 import signal
 import threading

@@ -1,7 +1,5 @@
 """The NATS sink uses the counters of consumers to tell lost messages from consumed ones."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

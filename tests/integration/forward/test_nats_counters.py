@@ -1,7 +1,5 @@
 """Test the classification of missing NATS messages against a simulated stream and its consumers."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import replace

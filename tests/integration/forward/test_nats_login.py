@@ -1,7 +1,5 @@
 """A failed NATS login ends after a limited number of attempts."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import AsyncExitStack, closing, suppress

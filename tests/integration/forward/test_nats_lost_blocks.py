@@ -1,7 +1,5 @@
 """The NATS sink finds a gap although the server's lists of missing messages are inexact."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

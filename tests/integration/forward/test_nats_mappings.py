@@ -1,7 +1,5 @@
 """The NATS sink acks no item that a subject mapping in the server has diverted."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -3,8 +3,6 @@
 A single server imitates a cluster. Losses follow each other, so they also affect earlier repairs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import tempfile

@@ -1,7 +1,5 @@
 """The read-back of a restarted NATS replica and its findings survive elections."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

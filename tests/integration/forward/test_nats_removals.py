@@ -3,8 +3,6 @@
 The tests share one server. Each creates a stream and consumes, trims, rolls back or recreates it.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import shutil

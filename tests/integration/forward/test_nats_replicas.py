@@ -3,8 +3,6 @@
 A single server imitates the faults of NATS 2.10 and 2.12 clusters, so no test needs an election.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

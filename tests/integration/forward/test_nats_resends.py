@@ -1,7 +1,5 @@
 """A resend to NATS keeps the order and adds no duplicates, whichever ids the server remembers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from unittest import mock

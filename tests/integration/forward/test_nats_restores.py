@@ -1,7 +1,5 @@
 """The NATS sink notices a backup that is restored into a running server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

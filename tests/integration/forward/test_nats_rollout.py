@@ -3,8 +3,6 @@
 A single server imitates a cluster, and the clock advances only when the stream is described.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

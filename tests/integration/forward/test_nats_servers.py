@@ -1,7 +1,5 @@
 """The NATS sink detects servers that cannot read their messages or do not form one cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """An interrupted NATS sink closes without hanging or printing a traceback."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import signal

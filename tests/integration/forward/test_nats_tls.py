@@ -1,7 +1,5 @@
 """The NATS sink handles a TLS connection that stalls or fails before the login is complete."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

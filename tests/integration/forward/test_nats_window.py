@@ -3,8 +3,6 @@
 The tests simulate lost responses, and the dropped messages that can occur in a NATS cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

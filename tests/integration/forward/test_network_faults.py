@@ -1,7 +1,5 @@
 """Forwarding copes with late requests, unresponsive servers and links with high latency."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import select

@@ -1,7 +1,5 @@
 """An outdated receipt or list of omitted items must not hide a loss."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A check waits for every responsive server, and uses only the probes that it started."""
 
-from __future__ import annotations
-
 import threading
 import time
 from queue import SimpleQueue

@@ -1,7 +1,5 @@
 """The PostgreSQL sink commits a batch only after the ledger lists it."""
 
-from __future__ import annotations
-
 import errno
 from typing import Any
 

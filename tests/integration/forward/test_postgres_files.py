@@ -1,7 +1,5 @@
 """Forward to a PostgreSQL server whose files are corrupt or missing."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """An incomplete ledger or a missing receipt does not hide the loss of Redis entries."""
 
-from __future__ import annotations
-
 import subprocess
 import uuid
 from collections.abc import Iterator

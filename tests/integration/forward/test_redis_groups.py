@@ -4,8 +4,6 @@ The oracle follows the commands that were issued, using a set of entries for eac
 no code with the sink, and does not use XINFO.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from copy import deepcopy

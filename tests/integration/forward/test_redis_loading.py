@@ -1,7 +1,5 @@
 """The Redis sink's checks of a server that is still loading its data."""
 
-from __future__ import annotations
-
 import pytest
 
 pytest.importorskip("redis")

@@ -1,7 +1,5 @@
 """The errors of a Redis server are reported with a remedy."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ The tests use real servers and check the exit code, the error message and the it
 queue.
 """
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections.abc import Iterator

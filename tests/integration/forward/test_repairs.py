@@ -1,7 +1,5 @@
 """A resend makes progress, and neither a rollback nor a lost ledger hides a gap in the sink."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

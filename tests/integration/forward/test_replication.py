@@ -1,7 +1,5 @@
 """The forwarder does not silently leave items on a server that a failover can discard."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

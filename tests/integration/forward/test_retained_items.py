@@ -1,7 +1,5 @@
 """The `retain` option keeps acked items for as long as the forwarder may have to resend them."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

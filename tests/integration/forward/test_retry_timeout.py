@@ -1,7 +1,5 @@
 """Each run retries an unavailable sink for as long as `retry_timeout` specifies."""
 
-from __future__ import annotations
-
 import socket
 from itertools import pairwise
 from unittest import mock

@@ -1,7 +1,5 @@
 """A rollback of the queue's disk can reuse sequence numbers, which must not hide a loss."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator, Sequence
 from functools import partial

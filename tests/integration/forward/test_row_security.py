@@ -1,7 +1,5 @@
 """PostgreSQL's row-level security must not hide a loss or a failing write from the forwarder."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from uuid import UUID
 

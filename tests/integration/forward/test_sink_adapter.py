@@ -1,7 +1,5 @@
 """The forwarder uses only the documented attributes of a third-party sink."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from conftest import OpenQueue

@@ -1,7 +1,5 @@
 """The forwarder notices the losses that a stream's settings or a restored partition can cause."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from unittest import mock

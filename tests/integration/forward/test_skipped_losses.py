@@ -1,7 +1,5 @@
 """`--acked skip` dismisses only the loss that an error has shown."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Forwarding makes progress if a batch or a single item cannot be sent within the timeout."""
 
-from __future__ import annotations
-
 import random
 import socket
 import time

@@ -3,8 +3,6 @@
 This model extends `test_forward_model` with disk snapshots and a broker that stores omissions.
 """
 
-from __future__ import annotations
-
 import itertools
 import shutil
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """An incomplete write of the state file must not hide a loss, invent one or repeat items."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

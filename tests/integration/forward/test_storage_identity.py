@@ -1,7 +1,5 @@
 """What the forwarder knows about one table, stream or name is not applied to another."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ This model extends `test_forward_model` with servers that issue the PostgreSQL s
 Their offsets outlive their rows, so only a receipt distinguishes a drained table from a lost one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from copy import deepcopy
 from pathlib import Path

@@ -1,7 +1,5 @@
 """After a PostgreSQL table is restored, a loss count is either exact or reported as unknown."""
 
-from __future__ import annotations
-
 import subprocess
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The forwarder checks column types and restored storage, and a refusal changes no sink offset."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The error for a mistake in the TLS settings of Redis or PostgreSQL names the remedy."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from datetime import datetime

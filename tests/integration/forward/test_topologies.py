@@ -3,8 +3,6 @@
 Every refusal must leave the item in the queue, and no message may contain a password.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Callable, Iterator

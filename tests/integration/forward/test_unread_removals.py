@@ -1,7 +1,5 @@
 """The forwarder stops if there is evidence that unread items were removed."""
 
-from __future__ import annotations
-
 import gzip
 from contextlib import closing
 from functools import partial

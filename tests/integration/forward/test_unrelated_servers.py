@@ -1,7 +1,5 @@
 """The servers in a URL must form one deployment, and every part that has items must be checked."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager

@@ -1,7 +1,5 @@
 """Checks and repairs of a sink whose permissions, limits or triggers can reject a write."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest import mock
 

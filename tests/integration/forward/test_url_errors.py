@@ -1,7 +1,5 @@
 """Errors for invalid URLs and arguments name the problem without revealing any secret."""
 
-from __future__ import annotations
-
 import socketserver
 import threading
 import traceback

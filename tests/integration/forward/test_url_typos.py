@@ -4,8 +4,6 @@ The one exception cannot be detected: a typo that yields a well-formed URL with 
 scheme, host, port or database, such as `nats://TOKENHOST` or `nats://HOST@TOKEN`.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 import traceback

@@ -7,8 +7,6 @@ shutdown, every sequence number returned to a client must have been delivered.
 MPQ_PROOF=1 extends the run. A missing server or wrk skips the test, or fails it if CI=true.
 """
 
-from __future__ import annotations
-
 import http.client
 import importlib.util
 import json

@@ -1,7 +1,5 @@
 """Work that a signal interrupts is not acked, even if the application catches the exception."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sqlite3

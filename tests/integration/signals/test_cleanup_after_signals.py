@@ -1,6 +1,6 @@
 """A signal must not skip the code that releases a lock, ends a transaction or restores items.
 
-In Python 3.13 and 3.14, a conditional jump to the start of a loop is missing from the exception
+In Python 3.14, a conditional jump to the start of a loop is missing from the exception
 table. If a signal handler raises at that jump, the function's `with`, `except` and `finally` blocks
 do not run. See https://github.com/python/cpython/issues/130279.
 
@@ -9,11 +9,9 @@ comprehension, and from any() or all() with a generator expression. To fix a fai
 rewrite the loop or move it to a function of its own.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
-import sys
+from collections.abc import Iterator
 from pathlib import Path
 from types import CodeType
 
@@ -44,6 +42,13 @@ FUNCTIONS = [
 ]
 
 
+def definitions(code: CodeType) -> Iterator[CodeType]:
+    """Yield the functions and classes that `code` defines, including the generic ones."""
+    for each in code.co_consts:
+        if isinstance(each, CodeType):
+            yield from definitions(each) if each.co_name.startswith("<generic") else [each]
+
+
 def code_of(name: str) -> CodeType:
     """Compile a function without importing its module, which may need an optional package."""
     module, function = name.split(":")
@@ -51,7 +56,7 @@ def code_of(name: str) -> CodeType:
     code = compile(path.read_text(), path, "exec")
     for part in function.split("."):
         # Take the last definition, because overloads precede the implementation.
-        *_, code = (each for each in code.co_consts if getattr(each, "co_name", None) == part)
+        *_, code = (each for each in definitions(code) if each.co_name == part)
     return code
 
 
@@ -75,4 +80,4 @@ def test_no_loop_escapes_its_exception_handler(name: str) -> None:
         and handlers(each.offset) == 0
         and handlers(each.argval) > own
     ]
-    assert not lines or sys.version_info < (3, 13)
+    assert not lines

@@ -4,8 +4,6 @@ Each test starts a call in a thread, waits until the call blocks, and closes the
 thread, a signal handler or a finalizer.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

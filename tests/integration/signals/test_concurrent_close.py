@@ -1,7 +1,5 @@
 """Threads of one process can open, flush and close handles concurrently."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

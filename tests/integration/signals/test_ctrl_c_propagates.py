@@ -1,7 +1,5 @@
 """Ctrl-C reaches the application, whichever Python function the library is running at the time."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import itertools

@@ -1,7 +1,5 @@
 """A thread that outlives the main thread does not ack the jobs that its executor rejects."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A signal handler's exception reaches the application even while mpqueue reports a problem."""
 
-from __future__ import annotations
-
 import operator
 import signal
 import warnings

@@ -5,8 +5,6 @@ the header lock. To simulate a process that is stopped while opening the queue, 
 lock directly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import mmap

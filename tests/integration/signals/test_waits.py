@@ -4,8 +4,6 @@ A child process installs a handler and makes a blocking call. The test waits unt
 sends the signal and checks the outcome. Afterward, the child must hold no lock and no item.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Use one handle from many threads. On free-threaded Python, the threads run in parallel."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -180,6 +178,6 @@ def test_using_a_queue_does_not_enable_the_gil(run_python: RunPython, spool: Pat
             assert semaphore.inspect(name).identity != (0, 0)
         mpqueue.destroy(sys.argv[1])
         assert semaphore.inspect(name) is None
-        print(getattr(sys, "_is_gil_enabled", lambda: True)())
+        print(sys._is_gil_enabled())
     """
     assert run_python(script, spool).strip() == str(not FREE_THREADED)

@@ -11,8 +11,6 @@ file or the database. With `every`, they precede and follow all calls from the w
 The script prints the number of kills and the states they left behind as JSON.
 """
 
-from __future__ import annotations
-
 import collections
 import json
 import os

@@ -1,7 +1,5 @@
 """An inbox raises DatabaseRolledBack if, and only if, its database has lost commits."""
 
-from __future__ import annotations
-
 import errno
 import random
 import re

@@ -4,11 +4,8 @@ The tests cover every SQLite journal mode and synchronous level, and each releva
 setting.
 """
 
-from __future__ import annotations
-
 import pickle
 import sqlite3
-import sys
 from contextlib import closing, nullcontext
 from pathlib import Path
 from typing import Any
@@ -271,32 +268,39 @@ def test_an_attached_database_may_be_written_only_if_the_commit_is_atomic(
 ) -> None:
     connection = _attach(tmp_path, main, attached, level)
     q.put_many([b"read", b"write"])
-    with q.consumer() as c, Inbox(connection, c) as inbox:
-        with inbox.once(c.reserve()):
-            connection.execute("SELECT * FROM other.effects").fetchall()
-        refusal = pytest.raises(WeakDurability, match="attached database 'other'")
-        with nullcontext() if atomic else refusal, inbox.once(c.reserve()):
-            connection.execute("INSERT INTO other.effects VALUES (1)")
-    rows = connection.execute("SELECT * FROM other.effects").fetchall()
+    with closing(connection), q.consumer() as c:
+        with Inbox(connection, c) as inbox:
+            with inbox.once(c.reserve()):
+                connection.execute("SELECT * FROM other.effects").fetchall()
+            refusal = pytest.raises(WeakDurability, match="attached database 'other'")
+            with nullcontext() if atomic else refusal, inbox.once(c.reserve()):
+                connection.execute("INSERT INTO other.effects VALUES (1)")
+        rows = connection.execute("SELECT * FROM other.effects").fetchall()
     assert (rows, len(q)) == (([(1,)], 0) if atomic else ([], 1))
 
 
 def test_a_transaction_with_an_attached_database_begins_with_the_write_lock(tmp_path: Path) -> None:
     other = sqlite3.connect(tmp_path / "main.db", timeout=0)
-    database = Sqlite(_attach(tmp_path, "wal", "wal"))
-    with database.transaction(), pytest.raises(sqlite3.OperationalError, match="locked"):
+    connection = _attach(tmp_path, "wal", "wal")
+    with (
+        closing(other),
+        closing(connection),
+        Sqlite(connection).transaction(),
+        pytest.raises(sqlite3.OperationalError, match="locked"),
+    ):
         other.execute("BEGIN IMMEDIATE")
 
 
 def test_an_outbox_row_is_not_committed_without_a_change_to_an_attached_database(
     tmp_path: Path,
 ) -> None:
-    outbox = Outbox(connection := _attach(tmp_path, "wal", "wal"))
-    connection.execute("SELECT * FROM other.effects").fetchall()
-    outbox.add(b"accepted")
-    connection.execute("INSERT INTO other.effects VALUES (1)")
-    with pytest.raises(WeakDurability, match="attached database 'other'"):
-        outbox.add(b"refused")
+    with closing(_attach(tmp_path, "wal", "wal")) as connection:
+        outbox = Outbox(connection)
+        connection.execute("SELECT * FROM other.effects").fetchall()
+        outbox.add(b"accepted")
+        connection.execute("INSERT INTO other.effects VALUES (1)")
+        with pytest.raises(WeakDurability, match="attached database 'other'"):
+            outbox.add(b"refused")
 
 
 def test_a_lock_on_an_unused_attached_database_does_not_block_the_inbox(
@@ -304,7 +308,7 @@ def test_a_lock_on_an_unused_attached_database_does_not_block_the_inbox(
 ) -> None:
     connection, loader = _attach(tmp_path, "wal", "delete"), sqlite3.connect(tmp_path / "other.db")
     q.put(b"")
-    with q.consumer() as c, Inbox(connection, c) as inbox:
+    with closing(connection), q.consumer() as c, Inbox(connection, c) as inbox:
         loader.execute("BEGIN EXCLUSIVE")
         with inbox.once(c.reserve()):
             pass
@@ -317,8 +321,6 @@ def test_a_lock_on_an_unused_attached_database_does_not_block_the_inbox(
 def test_a_lock_on_an_attached_database_does_not_block_the_relay(
     tmp_path: Path, q: mpqueue.Queue, main: str, autocommit: bool | None
 ) -> None:
-    if autocommit is not None and sys.version_info < (3, 12):
-        pytest.skip("sqlite3 has autocommit from 3.12 on")
     connection, loader = _attach(tmp_path, main, "delete"), sqlite3.connect(tmp_path / "other.db")
     with closing(connection), closing(loader):
         Outbox(connection).add(b"row")

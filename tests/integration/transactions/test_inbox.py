@@ -4,12 +4,9 @@ The effect commits together with an inbox row, which records that the item was p
 is acked afterward. The tests use real databases and check the results from a separate connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sqlite3
-import sys
 import threading
 import time
 from contextlib import ExitStack
@@ -32,7 +29,8 @@ SQLITE_MODES: list[dict[str, Any]] = [
     {},
     {"isolation_level": None},
     {"isolation_level": "EXCLUSIVE"},
-    *([{"autocommit": True}, {"autocommit": False}] if sys.version_info >= (3, 12) else []),
+    {"autocommit": True},
+    {"autocommit": False},
 ]
 
 

@@ -1,7 +1,5 @@
 """The inbox and the relay work at PostgreSQL's stricter isolation levels."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from pathlib import Path

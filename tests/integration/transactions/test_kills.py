@@ -4,8 +4,6 @@ kills.py kills the worker before each call that accesses a file or the database.
 it does so before and after every call. Only processes fail here, so the files are kept in memory.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

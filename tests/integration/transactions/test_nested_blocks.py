@@ -1,7 +1,5 @@
 """Only the outermost block acks an item, so a failure after an inner block causes a retry."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, suppress

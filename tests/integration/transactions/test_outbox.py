@@ -4,14 +4,11 @@ The tests use real databases, overlapping transactions, and relays that fail bet
 and deleting its row.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging
 import random
 import sqlite3
-import sys
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -71,9 +68,7 @@ def test_only_committed_rows_are_relayed(backend: Backend, q: mpqueue.Queue) -> 
 
 
 def test_add_outside_a_transaction_is_rejected_with_sqlite(sqlite: Backend) -> None:
-    modes: list[dict[str, Any]] = [{"isolation_level": None}]
-    if sys.version_info >= (3, 12):
-        modes.append({"autocommit": True})
+    modes: list[dict[str, Any]] = [{"isolation_level": None}, {"autocommit": True}]
     for mode in modes:
         connection = sqlite.connect(**mode)
         box = Outbox(connection)
@@ -95,7 +90,6 @@ def test_add_outside_a_transaction_is_rejected_with_postgres(postgres: Backend) 
     assert postgres.count("mpqueue_outbox") == 1
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="sqlite3 has autocommit from 3.12 on")
 def test_relay_sees_new_commits_with_autocommit_disabled(sqlite: Backend, q: mpqueue.Queue) -> None:
     """Such a connection is always in a transaction, so it could keep reading an old snapshot."""
     writer = sqlite.connect(autocommit=False)
@@ -593,7 +587,6 @@ def test_watched_changes_reproduce_the_table(sqlite: Backend, schema: str, recur
     assert sorted(replica) == sorted(connection.execute("SELECT * FROM t"))
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="sqlite3 has autocommit from 3.12 on")
 def test_pending_changes_are_not_committed(sqlite: Backend, q: mpqueue.Queue) -> None:
     connection = sqlite.connect(autocommit=False)
     with q.consumer() as c:

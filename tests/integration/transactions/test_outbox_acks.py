@@ -1,7 +1,5 @@
 """An item is not acked while an outbox row that its processing added is uncommitted."""
 
-from __future__ import annotations
-
 import gc
 import sqlite3
 from collections.abc import Iterator

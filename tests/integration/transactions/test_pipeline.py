@@ -1,7 +1,5 @@
 """A pipeline step derives its output's ID from its input, and acks after the output is durable."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """`mpqueue relay` moves outbox rows to a queue and exits with the documented codes."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The relay, the outbox and the inbox stop using a SQLite file that has lost its name."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """The outbox and the inbox coexist with other transactions, other roles and poolers."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The examples in docs/howto/transactions.md work, and the page mentions every public name."""
 
-from __future__ import annotations
-
 import gc
 import os
 import re

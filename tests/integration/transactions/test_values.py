@@ -1,7 +1,5 @@
 """Values survive the outbox exactly, whatever the database encoding and session settings."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

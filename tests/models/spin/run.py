@@ -8,8 +8,6 @@ detect that bug. --full adds larger configurations, which need minutes and sever
 The verifiers are compiled much faster if tcc is installed.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Check every interleaving of the core's protocol models with Spin."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """State machine rules that call the API in this process and compare results with the model."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -4,8 +4,6 @@ Every claimed sequence number has an entry. The model is exact, except that SIGK
 outcome of an operation unknown. The state machine then resolves it with mpqueue.reader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Literal

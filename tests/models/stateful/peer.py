@@ -4,8 +4,6 @@ The streaming commands report each operation as soon as it completes, so SIGKILL
 put, delivery or ack unreported.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -9,8 +9,6 @@ The model has three properties:
    after `keep` has passed.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -9,8 +9,6 @@ Each round prints its seed. MPQ_SEED=n starts with that round, although the timi
 differ. No new round starts after MPQ_MODEL_SECONDS (default 30).
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

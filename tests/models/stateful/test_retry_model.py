@@ -9,8 +9,6 @@ A crash is simulated by copying the files of the open queue. Items acked since t
 may then be redelivered, and items moved since that write may be duplicated.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

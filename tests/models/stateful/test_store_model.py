@@ -4,8 +4,6 @@ Delays and leases outlast the test, so no result depends on timing. Items are id
 bodies, because a reopened StoreQueue may reuse sequence numbers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import itertools

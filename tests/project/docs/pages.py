@@ -1,7 +1,5 @@
 """Extract code blocks from the README and the documentation."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

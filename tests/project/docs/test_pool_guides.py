@@ -1,7 +1,5 @@
 """Run the guides to worker pools, process pools and web frameworks as a reader would."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import signal

@@ -4,8 +4,6 @@ Each example runs in its own process and directory. Pages whose examples depend 
 as the tutorial, are tested separately.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from textwrap import dedent
 

@@ -5,8 +5,6 @@ that would run forever get a sealed queue or a SIGTERM. Pages whose commands dep
 are tested separately.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Run the steps of docs/tutorial.md in order and compare their output with the page."""
 
-from __future__ import annotations
-
 import doctest
 import os
 import re

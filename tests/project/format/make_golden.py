@@ -7,8 +7,6 @@ vN/NAME.json. Never regenerate an existing image, because later versions must be
 Run this script only to add a named image or to start a new format version.
 """
 
-from __future__ import annotations
-
 import base64
 import io
 import json

@@ -4,8 +4,6 @@ Run `python tests/project/format/public_api.py` before each release. Never chang
 released version.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import json
@@ -75,7 +73,7 @@ def _signature(value: Any) -> list[list[str]] | None:
     """Return each parameter's name, kind and default, or None if no signature is available."""
     try:
         parameters = inspect.signature(value).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     return [[each.name, each.kind.name, _default(each)] for each in parameters]
 

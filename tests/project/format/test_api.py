@@ -3,8 +3,6 @@
 public_api.py writes the snapshots. Additions pass, while removals and incompatible changes fail.
 """
 
-from __future__ import annotations
-
 import json
 from functools import cache
 from typing import Any

@@ -4,8 +4,6 @@ The tests unpack each image, inspect it with mpqueue.reader and drain it with th
 treats an unpacked image as a restored backup.
 """
 
-from __future__ import annotations
-
 import base64
 import fcntl
 import json

@@ -3,8 +3,6 @@
 stores/vN.json holds the key-value pairs of a version N store in hexadecimal. Never regenerate it.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

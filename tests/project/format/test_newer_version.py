@@ -1,7 +1,5 @@
 """A newer format version in any file is refused, but a flipped bit is not taken for one."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from pathlib import Path

@@ -2,11 +2,13 @@
 
 import ast
 import inspect
+import pydoc
 import re
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
 from typing import get_type_hints
+from unittest import mock
 
 import pytest
 
@@ -54,6 +56,15 @@ def _undocumented(function: Callable[..., object]) -> list[str]:
     if has_result and not re.search(r"^(Return|Yield)|\A.* and return ", text, re.MULTILINE):
         missing.append("result")
     return missing
+
+
+@pytest.mark.parametrize("module_name", MODULES)
+def test_public_classes_can_be_mocked_and_shown_by_help(module_name: str) -> None:
+    """Both operations evaluate annotations, and a mock also evaluates those of private methods."""
+    for value in _public_objects(module_name).values():
+        if inspect.isclass(value) and value.__module__.startswith("mpqueue"):
+            mock.create_autospec(value)
+            assert value.__name__ in pydoc.plain(pydoc.render_doc(value))
 
 
 @pytest.mark.parametrize("module_name", MODULES)

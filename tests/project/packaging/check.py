@@ -8,8 +8,6 @@ For each PYTHON (default: this interpreter), the wheel is installed in a new vir
 with no build tools on PATH. Then smoke.py runs there without any environment variables.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys
@@ -37,7 +35,7 @@ def check_contents(sdist: Path, wheel: Path) -> None:
     assert len(native) >= 100, f"found only {len(native)} C files"
     wanted = native | {"LICENSE", "README.md", "pyproject.toml", "mpqueue/native/CMakeLists.txt"}
     assert wanted <= names, f"missing from the sdist: {sorted(wanted - names)}"
-    assert f"-cp3{min(sys.version_info.minor, 13)}-abi3-" in wheel.name, wheel.name
+    assert f"-cp3{min(sys.version_info.minor, 15)}-abi3-" in wheel.name, wheel.name
     with zipfile.ZipFile(wheel) as archive:
         inside = set(archive.namelist())
     assert {"mpqueue/py.typed", "mpqueue/_native.pyi", "mpqueue/_native.abi3.so"} <= inside
@@ -70,8 +68,11 @@ def install_and_smoke(python: str, wheel: Path) -> None:
         tools.mkdir()
         environment = {**os.environ, "PATH": str(tools)}
         environment.pop("CC", None)
+        pip = [sys.executable, "-m", "pip", "--python", venv, "-q"]
+        # PyPI has no wheel of posix-ipc for these Python versions, so build one beforehand.
+        subprocess.run([*pip, "wheel", "--wheel-dir", directory, "posix-ipc"], check=True)
         subprocess.run(
-            [sys.executable, "-m", "pip", "--python", venv, "install", "-q", "--no-compile", wheel],
+            [*pip, "install", "--no-compile", "--find-links", directory, wheel],
             check=True,
             env=environment,
         )

@@ -3,8 +3,6 @@
 Usage: python smoke.py VENV_BIN_DIRECTORY
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

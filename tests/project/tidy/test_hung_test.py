@@ -1,7 +1,5 @@
 """With the project's pytest settings, a hung test fails alone and the summary is still printed."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Check that each layer of the C code depends only on itself and on lower layers."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The results table reports distinct states, and only from a complete, successful run."""
 
-from __future__ import annotations
-
 import pytest
 
 import results

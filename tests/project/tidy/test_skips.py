@@ -1,7 +1,5 @@
 """With MPQ_REQUIRE_RIG set, skips and xfails count as failures unless they are on the allowlist."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

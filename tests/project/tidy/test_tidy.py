@@ -1,7 +1,5 @@
 """Check the style rules and the completeness of the documentation."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator
@@ -93,11 +91,6 @@ def test_file_length() -> None:
 
 def test_no_local_paths_registry_hosts_or_unfinished_work_markers() -> None:
     assert not _violations(FORBIDDEN)
-
-
-def test_no_regular_expression_has_a_possessive_group() -> None:
-    """Python 3.11.2, which Debian 12 ships, matches them incorrectly. Use an atomic group."""
-    assert not [each for each in _violations(re.compile(r"\)[*+?]\+")) if ".py:" in each]
 
 
 @pytest.mark.parametrize("subcommand", sorted(SUBCOMMANDS))

@@ -1,7 +1,5 @@
 """Sample code that test_typing.py passes to the type checkers. It is never executed."""
 
-from __future__ import annotations
-
 import sqlite3
 from typing import Any, reveal_type
 

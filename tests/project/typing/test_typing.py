@@ -4,8 +4,6 @@ Each trailing comment in api.py gives the expected revealed type, or "error". Th
 checkers must match those comments exactly.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

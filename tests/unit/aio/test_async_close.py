@@ -4,8 +4,6 @@ The tests block every worker thread of the AsyncQueue, so that close() is cancel
 starts. Opening another consumer afterward proves that the role was released.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """A put that may be blocking its queue's consumer warns, and raises if all jobs are blocked."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

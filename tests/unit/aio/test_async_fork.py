@@ -4,8 +4,6 @@ The scripts fork inside a running event loop, so both processes share its select
 waits without a timeout and hangs if the child unregistered a file descriptor.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest
@@ -160,7 +158,7 @@ async def main():
         status = os.waitpid(pid, 0)[1]
         print(os.waitstatus_to_exitcode(status), flush=True)
 
-async def run():  # Since Python 3.14, an event loop cannot finish a task in a forked child.
+async def run():  # An event loop cannot finish a task in a forked child.
     try:
         await main()
     except SystemExit as error:

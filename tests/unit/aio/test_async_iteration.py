@@ -1,7 +1,5 @@
 """`async for` never acks an item, and `with item:` settles it however the block exits."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable

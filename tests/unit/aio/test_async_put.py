@@ -4,8 +4,6 @@ In these tests, only code on the event loop can unblock a flush or free capacity
 the loop therefore hangs the test.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """Waiting tasks receive items in FIFO order, and cancelling a task never loses an item."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """A shutdown of asyncio.run() costs no attempt, but any other cancellation does."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -4,8 +4,6 @@ The tests poll the file descriptor before and after each event that can make an 
 wait for readability without a timeout, so a lost notification hangs the test.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import select

@@ -1,7 +1,5 @@
 """In a process that gevent has patched, waits for an item or for space let other greenlets run."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import textwrap

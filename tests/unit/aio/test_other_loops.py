@@ -3,8 +3,6 @@
 A producer process puts one item at a time and waits for its ack, so the consumer waits repeatedly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import subprocess

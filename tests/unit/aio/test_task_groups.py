@@ -1,7 +1,5 @@
 """A job that handles the error of its own TaskGroup is finished, but a canceled job is not."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

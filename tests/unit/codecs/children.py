@@ -1,7 +1,5 @@
 """Subprocess code for test_processes.py. It is a module so that spawned children can import it."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 from concurrent.futures import ProcessPoolExecutor

@@ -4,23 +4,22 @@ Hypothesis generates both the values and the malformed bodies. Decoders are test
 with read-only memoryviews, because a consumer can deliver either.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import io
 import os
 import pickle
 import struct
+import sys
 import threading
 from collections.abc import Callable
+from compression import zstd
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import numpy
 import pytest
-import zstandard
 from hypothesis import HealthCheck, example, given, reject, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
@@ -221,7 +220,7 @@ NPY = [
     _npy(b"{'descr': '<i4', 'fortran_order': False, 'shape': (), }\n", b"1234", b"\3\0"),
     b"\x93NUMPY\1\0\xff\xff",
 ]
-DECODE_ERRORS = (ValueError, TypeError, RecursionError, msgspec.MsgspecError, zstandard.ZstdError)
+DECODE_ERRORS = (ValueError, TypeError, RecursionError, msgspec.MsgspecError, zstd.ZstdError)
 DECODERS: dict[str, codecs.Codec[Any]] = {
     "json": codecs.Json(),
     "msgpack": codecs.Msgpack(),
@@ -272,9 +271,13 @@ def test_object_arrays_are_rejected_on_decode() -> None:
         ("msgspec-json", b"{}"),
         ("msgspec-msgpack", b"\x81\xa6number\xa11"),
         ("json+zstd", b"{}"),
-        ("json+zstd", zstandard.compress(b"{}") + b"x"),
-        ("json+zstd", zstandard.compress(b"{}")[:-1]),
-        ("json+zstd", zstandard.ZstdCompressor(write_content_size=False).compress(b"{}")),
+        ("json+zstd", zstd.compress(b"{}") + b"x"),
+        ("json+zstd", zstd.compress(b"{}") + zstd.compress(b"")),
+        ("json+zstd", zstd.compress(b"{}")[:-1]),
+        (
+            "json+zstd",
+            zstd.compress(b"{}", options={zstd.CompressionParameter.content_size_flag: 0}),
+        ),
     ],
 )
 def test_nearly_valid_bodies_are_rejected(name: str, body: bytes) -> None:
@@ -304,7 +307,6 @@ def test_max_size_is_enforced_on_encode_and_decode() -> None:
 
 
 def test_zstd_codec_is_thread_safe() -> None:
-    """The zstandard objects are not thread-safe, so the codec needs separate ones per thread."""
     codec = codecs.Zstd("bytes")
     failures: list[object] = []
     together = threading.Barrier(4)
@@ -374,13 +376,29 @@ def test_unknown_codec_name_raises_a_helpful_error(name: str, message: str) -> N
 
 
 def test_a_missing_library_names_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module, make in {
-        "msgpack": codecs.Msgpack,
-        "zstandard": codecs.Zstd,
-    }.items():
-        monkeypatch.setitem(__import__("sys").modules, module, None)
-        with pytest.raises(ImportError, match=r"pip install 'mpqueue\[(msgpack|zstd)\]'"):
-            make()
+    monkeypatch.setitem(sys.modules, "msgpack", None)
+    with pytest.raises(ImportError, match=r"pip install 'mpqueue\[msgpack\]'"):
+        codecs.Msgpack()
+
+
+def test_a_python_without_zstd_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("compression.zstd")
+    monkeypatch.setitem(sys.modules, "compression.zstd", None)
+    with pytest.raises(ImportError, match="use a Python that was built with libzstd"):
+        codecs.Zstd()
+
+
+def test_zstd_reads_the_frames_that_earlier_versions_wrote() -> None:
+    frame = bytes.fromhex("28b52ffd20797d0000405b22616263222c5d01002e693102")
+    assert codecs.Zstd("json").decode(frame) == ["abc"] * 20
+
+
+def test_zstd_rejects_a_frame_that_understates_its_size() -> None:
+    frame = bytearray(zstd.compress(bytes(200)))
+    assert frame[5] == 200  # This byte of a small frame is its uncompressed size.
+    frame[5] = 10
+    with pytest.raises(DECODE_ERRORS):
+        codecs.Zstd(max_size=100).decode(bytes(frame))
 
 
 def test_optional_libraries_are_imported_lazily(
@@ -390,7 +408,7 @@ def test_optional_libraries_are_imported_lazily(
         """
         import sys
         import mpqueue.codecs
-        heavy = {"msgpack", "msgspec", "numpy", "zstandard"}
+        heavy = {"msgpack", "msgspec", "numpy", "compression.zstd"}
         assert not heavy & set(sys.modules), heavy & set(sys.modules)
         with mpqueue.Queue(sys.argv[1], codec="json") as q:
             q.put({"a": 1})

@@ -5,8 +5,6 @@ ciphertext with and without updating the frame checksum. One test decrypts an it
 specification in docs/reference/format.md.
 """
 
-from __future__ import annotations
-
 import copy
 import gc
 import hashlib

@@ -3,8 +3,6 @@
 The tests write a marker to every field that might quote a body, then search all files for it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The tests run real interpreters with every start method. Entry point discovery i
 packages on PYTHONPATH.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import pickle

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import IntEnum
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from uuid import UUID
 
 import attrs
@@ -249,10 +249,7 @@ class Region(tzinfo):
         return moment and timedelta(hours=9)
 
 
-T = TypeVar("T")
-
-
-class Box(msgspec.Struct, Generic[T]):
+class Box[T](msgspec.Struct):
     content: T
 
 

@@ -1,7 +1,5 @@
 """A queue created for one item schema cannot be opened with a different schema."""
 
-from __future__ import annotations
-
 import enum
 import pickle
 from dataclasses import dataclass

@@ -4,20 +4,18 @@ An encoding error leaves the queue unchanged, and an undecodable item stays in t
 insert undecodable bodies and malicious pickles through a raw handle.
 """
 
-from __future__ import annotations
-
 import gc
 import io
 import os
 import pickle
 import threading
+from compression import zstd
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import numpy
 import pytest
-import zstandard
 
 import mpqueue
 from conftest import OpenQueue, RunPython
@@ -542,7 +540,7 @@ def _malicious_bodies(marker: Path) -> list[bytes]:
     saved = io.BytesIO()
     numpy.save(saved, numpy.array([MaliciousPickle(marker)], dtype=object), allow_pickle=True)
     bodies = [plain, pickle.dumps(MaliciousPickle(marker), 0), saved.getvalue(), b"\xc7" + plain]
-    return bodies + [zstandard.compress(body) for body in bodies]
+    return bodies + [zstd.compress(body) for body in bodies]
 
 
 @pytest.mark.parametrize("name", ["json", "msgpack", "numpy", "json+zstd", "numpy+zstd", "msgspec"])

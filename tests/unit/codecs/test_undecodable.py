@@ -3,8 +3,6 @@
 See test_typed_queue.py for more tests of how a synchronous consumer settles such an item.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Callable

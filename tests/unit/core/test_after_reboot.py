@@ -1,7 +1,5 @@
 """A reboot skips sequence numbers, ends the current segment and deletes the resolved segments."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

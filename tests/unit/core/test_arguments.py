@@ -4,8 +4,6 @@ Calls that take a number, timeout or size are given NaN, negative, huge and wron
 Each must succeed or raise ValueError or TypeError, and the queue must remain usable.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A batch's `with` block does not ack after `break` or `return` has ended a loop over the batch."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing

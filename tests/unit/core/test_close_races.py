@@ -1,7 +1,5 @@
 """Python code that runs during close() must not crash or deadlock the process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 import mpqueue
+from conftest import OpenQueue
 from mpqueue.aio.executor import deadline_of
 from mpqueue.codecs import Bytes, Msgspec
 from mpqueue.inbox import Inbox
@@ -212,3 +213,25 @@ def test_keep_protects_the_newest_dead_letters_from_a_sweep_by_age(queue: Any) -
     assert queue.dead.sweep(older=3600, keep=1) == 0
     assert queue.dead.sweep(older=0, keep=1) == 2
     assert list(queue.dead) == letters[-1:]
+
+
+def test_ctrl_c_while_an_argument_is_inspected_is_not_discarded(open_queue: OpenQueue) -> None:
+    class Interrupting:
+        def __getattr__(self, name: str) -> object:
+            raise KeyboardInterrupt
+
+        def __float__(self) -> float:
+            return 1.0
+
+        def __iter__(self) -> Iterator[bytes]:
+            yield b"item"
+
+    q, argument = open_queue(), Interrupting()
+    for call in (
+        lambda: q.put(b"item", timeout=argument),
+        lambda: q.put(b"item", delay=argument),
+        lambda: q.put_many(argument),
+    ):
+        with pytest.raises(KeyboardInterrupt):
+            call()
+    assert len(q) == 0

@@ -1,7 +1,5 @@
 """Data that has left the page cache is read in bulk, not with one disk read for each page."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

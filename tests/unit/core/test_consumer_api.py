@@ -4,8 +4,6 @@ Corruption is simulated by flipping bits in a segment file. Crash tests run in s
 blocking calls run in threads.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import pickle

@@ -5,8 +5,6 @@ final name or both. The tests create such files in an open queue and compare Que
 read-only reader with the directory.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

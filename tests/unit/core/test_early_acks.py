@@ -1,7 +1,5 @@
 """An unfinished batch loop, a missing `await` and a duplicate retry raise and lose no items."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sqlite3

@@ -1,7 +1,5 @@
 """Exceptions form one documented hierarchy, extend the standard ones and can be pickled."""
 
-from __future__ import annotations
-
 import errno
 import pickle
 import queue
@@ -44,7 +42,7 @@ def test_every_exception_is_documented_and_exported() -> None:
     [
         (mpqueue.Full, queue.Full),
         (mpqueue.Empty, queue.Empty),
-        (mpqueue.Sealed, getattr(queue, "ShutDown", Exception)),
+        (mpqueue.Sealed, queue.ShutDown),
         (mpqueue.Closed, ValueError),
         (mpqueue.TooLarge, ValueError),
         (mpqueue.OptionsMismatch, ValueError),

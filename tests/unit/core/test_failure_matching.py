@@ -3,8 +3,6 @@
 In each test, the main thread holds one item while another thread gets the second item and fails.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -53,7 +51,7 @@ def comprehensions(q: Any, _: list[Any]) -> None:
     job = q.get()
     try:
         parts = [
-            str(part)  # Python 3.12 inlines a comprehension, including its assignments.
+            str(part)  # Python inlines a comprehension, including its assignments.
             for part in job
         ]
         fail(

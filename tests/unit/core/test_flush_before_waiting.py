@@ -3,8 +3,6 @@
 The consumer would otherwise find the items only when it next polls the queue.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

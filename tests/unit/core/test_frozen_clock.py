@@ -1,7 +1,5 @@
 """Timeouts expire even if the application's tests stop the clock, as freezegun does."""
 
-from __future__ import annotations
-
 import queue
 import time
 from pathlib import Path

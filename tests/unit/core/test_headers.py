@@ -3,8 +3,6 @@
 Each put method is tested. Items are read back by both the consumer and the independent reader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -3,8 +3,6 @@
 Each test runs in a fresh interpreter.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 
@@ -72,7 +70,6 @@ def test_source_tree_uses_the_installed_c_extension(
         sys.path.insert(0, tree)
         if installed == "False":
             from pathlib import Path
-            import typing_extensions  # It is installed in the directory that is hidden below.
             others = (at for at in sys.path if not (Path(at) / "mpqueue/_native.pyi").exists())
             sys.path = [tree, *others]
         import mpqueue

@@ -1,7 +1,5 @@
 """The `interval` durability policy limits both the number and the age of unsynced items."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

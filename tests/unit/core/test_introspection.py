@@ -1,7 +1,5 @@
 """A debugger can read every attribute of an object in any state without crashing the process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Iterating never acks, a dropped item is reported, and drain() makes exactly one pass."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """join() raises if nothing can finish the items, and warns if that is uncertain."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

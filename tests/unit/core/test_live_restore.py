@@ -1,7 +1,5 @@
 """A running consumer stops if an older copy of the queue undoes its progress."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The cost of a `with item:` block does not depend on the number of other blocks and tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import ExitStack, closing

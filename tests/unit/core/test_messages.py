@@ -3,8 +3,6 @@
 The tests trigger the same exception type in different ways and check its text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

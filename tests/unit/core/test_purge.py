@@ -1,7 +1,5 @@
 """`Queue.purge()` discards the whole backlog, or says why it could not."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The only consumer can get every item that qsize() or empty() has reported."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

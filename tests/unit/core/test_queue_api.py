@@ -3,8 +3,6 @@
 Signals come from interval timers. Tests that fork or exit run in subprocesses.
 """
 
-from __future__ import annotations
-
 import array
 import gc
 import os

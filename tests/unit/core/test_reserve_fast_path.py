@@ -4,8 +4,6 @@ Leases disable the fast path for both reserves and acks. The same random workloa
 corruption, therefore runs once without leases and once with leases that are too long to expire.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from pathlib import Path

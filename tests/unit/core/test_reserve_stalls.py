@@ -1,7 +1,5 @@
 """A consumer whose own unacked items fill the queue does not wait silently for another item."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The tests use /proc/self/maps to check that arrays are zero-copy, and Hypothesis
 sizes and sequences of reserve calls.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import operator

@@ -3,8 +3,6 @@
 The tests end the periods that have started by reducing `retain` to a nanosecond.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The tests use a small segment ring and read the process's mappings from /proc/self/maps.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

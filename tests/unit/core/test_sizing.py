@@ -1,7 +1,5 @@
 """`max_bytes` alone sizes a queue, and the queue reports the limit that it reaches first."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Puts of different sizes all make progress in a bounded queue."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ The effect of each operation is compared with hand-computed values. After SIGKIL
 compared with the independent recount by `verify`. The last tests check logged warnings.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import logging

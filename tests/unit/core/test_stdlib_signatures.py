@@ -4,8 +4,6 @@ The tests compare signatures, use the standard calling conventions and run the s
 QueueListener on a Queue.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import logging.handlers
@@ -22,8 +20,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 
-STANDARD = ["put", "put_nowait", "get", "get_nowait", "task_done", "join", "qsize", "empty", "full"]
-STANDARD += ["shutdown"] if hasattr(queue.Queue, "shutdown") else []  # from 3.13 on
+STANDARD = [name for name in vars(queue.Queue) if not name.startswith("_")]
 
 
 @pytest.mark.parametrize("name", STANDARD)
@@ -123,7 +120,7 @@ def test_get_raises_shutdown_when_sealed_and_drained(open_queue: OpenQueue) -> N
     q = open_queue()
     q.put(b"last")
     q.seal()
-    with pytest.raises(getattr(queue, "ShutDown", mpqueue.Sealed)):
+    with pytest.raises(queue.ShutDown):
         q.put(b"more")
     assert q.get() == b"last"
     q.task_done()
@@ -132,7 +129,7 @@ def test_get_raises_shutdown_when_sealed_and_drained(open_queue: OpenQueue) -> N
 
 
 def test_shutdown_lets_workers_finish_and_affects_only_its_handle(open_queue: OpenQueue) -> None:
-    """shutdown() behaves as in Python 3.13, but the queue remains usable by other handles."""
+    """shutdown() behaves as in queue.Queue, but the queue remains usable by other handles."""
     q = open_queue(durability="none")
     seen: list[bytes] = []
 
@@ -140,7 +137,7 @@ def test_shutdown_lets_workers_finish_and_affects_only_its_handle(open_queue: Op
         while True:
             try:
                 body = q.get()
-            except getattr(queue, "ShutDown", mpqueue.Sealed):
+            except queue.ShutDown:
                 return
             seen.append(body)
             q.task_done()

@@ -1,7 +1,5 @@
 """A repeated task_done() does not ack another thread's item, but threads may share items."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -3,8 +3,6 @@
 A handle that is garbage collected must also release the consumer role.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

@@ -1,7 +1,5 @@
 """task_done() does not ack an item when its callers show that the work may be unfinished."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading
@@ -262,7 +260,7 @@ def test_a_caught_keyboard_interrupt_prevents_the_ack(q: Any, helper: bool) -> N
         job = q.get_nowait()
         try:
             work(job)
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             break
         finally:
             finish(q) if helper else q.task_done()

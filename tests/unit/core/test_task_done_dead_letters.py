@@ -1,7 +1,5 @@
 """A failed item that task_done() could not dead-letter is moved once that becomes possible."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

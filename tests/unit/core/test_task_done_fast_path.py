@@ -1,7 +1,5 @@
 """The fast path of get() and task_done() behaves exactly like the general path."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

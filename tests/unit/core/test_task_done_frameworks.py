@@ -1,7 +1,5 @@
 """task_done() recognizes the failures and timeouts of gevent and Trio."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path

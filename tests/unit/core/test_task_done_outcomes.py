@@ -1,7 +1,5 @@
 """The outcome of a job does not depend on the executor, callback or wrapper that reports it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import signal
@@ -55,7 +53,7 @@ def test_a_failure_is_seen_in_an_instrumented_thread(
     assert left(q) == (2, 1)
 
 
-@pytest.mark.skipif(not call_stack.has_gil(), reason="reads the frames of another thread")
+@pytest.mark.skipif(not sys._is_gil_enabled(), reason="reads the frames of another thread")
 def test_a_failure_is_seen_in_a_custom_default_executor(
     q: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -77,7 +75,7 @@ def test_a_failure_is_seen_in_a_custom_default_executor(
     assert left(q) == (2, 1)
 
 
-@pytest.mark.skipif(not call_stack.has_gil(), reason="reads the frames of another thread")
+@pytest.mark.skipif(not sys._is_gil_enabled(), reason="reads the frames of another thread")
 def test_a_put_is_seen_in_a_custom_default_executor(q: Any) -> None:
     async def main() -> None:
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor())

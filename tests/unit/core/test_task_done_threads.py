@@ -1,7 +1,5 @@
 """Worker threads that use task_done() neither stall a small queue nor lose items at exit."""
 
-from __future__ import annotations
-
 import gc
 import math
 import signal

@@ -1,7 +1,5 @@
 """A new thread does not inherit the unfinished items of an ended thread that had the same ID."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import threading

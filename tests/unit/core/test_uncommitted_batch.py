@@ -1,7 +1,5 @@
 """An item is not acked while a put that its processing started is unfinished."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import copy

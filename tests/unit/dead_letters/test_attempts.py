@@ -4,8 +4,6 @@ The tests cover exceptions, nacks, expired leases and SIGKILL, as well as a dead
 cannot accept items.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Leases and dead letters work through the asyncio interface."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

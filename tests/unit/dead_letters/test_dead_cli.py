@@ -1,7 +1,5 @@
 """Output and exit codes of `mpqueue dead`, and how other subcommands treat dead letters."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

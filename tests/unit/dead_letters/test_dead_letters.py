@@ -3,8 +3,6 @@
 Operations on the whole queue directory (destroy, verify, repair, copying) include the dead letters.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

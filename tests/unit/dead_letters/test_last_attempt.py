@@ -1,7 +1,5 @@
 """An item on its last attempt becomes a dead letter only through its own failure."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Items that fail together with a bad item do not become dead letters."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import time

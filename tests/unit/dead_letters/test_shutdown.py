@@ -1,7 +1,5 @@
 """An orderly shutdown costs unprocessed items no attempt, but a failure always costs one."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A put with a deduplication key adds no item while that key is in the deduplication window."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """Producers that are killed repeatedly and restart from the beginning enqueue each key once."""
 
-from __future__ import annotations
-
 import random
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`mpqueue put --key-from` and `--key` deduplicate within one run and across runs."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import select

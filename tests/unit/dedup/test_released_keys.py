@@ -1,7 +1,5 @@
 """The deduplication key of a dead letter or a lost item is released, so it can be resubmitted."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections import defaultdict

@@ -5,8 +5,6 @@ tests/native/retry/test_delay.c covers ordering, clock changes and full queues w
 clocks.
 """
 
-from __future__ import annotations
-
 import math
 import select
 import signal

@@ -1,7 +1,5 @@
 """Segments with held items: recovery, reclamation around them, and compaction."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A slow, delayed or failing item never blocks the others, and due items count as ready."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

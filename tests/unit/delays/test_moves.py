@@ -1,7 +1,5 @@
 """Tests for requeue(), park(), unpark(), peek_many() and discarding."""
 
-from __future__ import annotations
-
 import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every way of reading an item works wherever a held item is stored."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@ The tests use delays of milliseconds when a reserve waits for them, and much lon
 item must stay delayed until the test ends.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A released item keeps its position, and one that is nacked repeatedly lets others go first."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Slow and failing jobs do not block puts, waste disk space or distort the counts."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import time

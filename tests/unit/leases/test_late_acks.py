@@ -1,7 +1,5 @@
 """An expired delivery stays valid until the item is redelivered, moved or rewound."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Iterator

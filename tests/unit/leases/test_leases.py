@@ -4,8 +4,6 @@ The tests expire a lease with extend_lease(0) or block in reserve() until a shor
 tests/native/retry/test_lease.c covers ordering, clock changes and rounding with a simulated clock.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import threading

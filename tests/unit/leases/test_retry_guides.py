@@ -3,8 +3,6 @@
 Each Python code block runs in its own directory, with warnings treated as errors.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

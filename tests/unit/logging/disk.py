@@ -9,8 +9,6 @@ The checkpoint file records an inode number, so inodes must survive `cut_power()
 therefore keeps a hard link to every file in a sibling directory.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """logd and the file sink rewrite or count the records that another program has removed."""
 
-from __future__ import annotations
-
 import errno
 import gzip
 import itertools

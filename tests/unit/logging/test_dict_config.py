@@ -3,12 +3,9 @@
 Each example runs in its own process, because the logging configuration is global.
 """
 
-from __future__ import annotations
-
 import io
 import logging.handlers
 import re
-import sys
 from pathlib import Path
 
 import pytest
@@ -21,7 +18,6 @@ PAGE = (Path(__file__).resolve().parents[3] / "docs/howto/logging.md").read_text
 FACTORY, LISTENER = re.findall(
     r'^```python\n("handlers": .*?)^```$', PAGE, re.DOTALL | re.MULTILINE
 )
-WITH_LISTENER = sys.version_info >= (3, 12)
 
 
 def _configured(handlers: str) -> str:
@@ -54,7 +50,6 @@ logging.getLogger("app").info("this")
     mpqueue.destroy("spool")
 
 
-@pytest.mark.skipif(not WITH_LISTENER, reason="dictConfig supports listeners from Python 3.12 on")
 def test_the_listener_key_works(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run_python: RunPython
 ) -> None:
@@ -107,13 +102,7 @@ def test_the_default_listener_writes_the_records(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run_python: RunPython
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    if WITH_LISTENER:
-        setup = _configured(re.sub(r'"listener": .*', "", LISTENER))
-    else:  # Assign the listener as later versions of dictConfig() do.
-        setup = f"""{_configured(FACTORY)}
-[handler] = logging.root.handlers
-handler.listener = logging.handlers.QueueListener(handler.queue, logging.FileHandler("app.log"))
-"""
+    setup = _configured(re.sub(r'"listener": .*', "", LISTENER))
     run_python(
         f"""{setup}
 logging.warning("this")

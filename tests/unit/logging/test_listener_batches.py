@@ -1,7 +1,5 @@
 """A buffering handler is flushed once per batch, and a record is acked only after that flush."""
 
-from __future__ import annotations
-
 import logging
 import random
 import threading

@@ -1,7 +1,5 @@
 """A record is not acked if the handler that it was passed on to could not write it."""
 
-from __future__ import annotations
-
 import copy
 import errno
 import gc

@@ -1,7 +1,5 @@
 """A record is written by every handler that accepted it, is still queued, or is unwritable."""
 
-from __future__ import annotations
-
 import logging
 import logging.handlers
 import tempfile

@@ -1,7 +1,5 @@
 """QueueListener recovers from closed connections, partial writes and unwritable records."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import logging

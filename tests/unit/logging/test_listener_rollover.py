@@ -1,7 +1,5 @@
 """Retrying the rollover of a rotating handler does not delete its backups."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """A log record is formatted the same way before and after its round trip through JSON."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import enum

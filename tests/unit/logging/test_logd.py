@@ -5,8 +5,6 @@ values. It prints the seed and these values. Each run of a producer numbers its 
 MPQ_PROOF=1 for the full workload of 8 producers with 20,000 lines each.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os
@@ -87,7 +85,7 @@ class Producer:
         """Return the number of lines accepted in the current run."""
         try:
             return int(struct.unpack("<Q", self._ledger().read_bytes())[0])
-        except (FileNotFoundError, struct.error):
+        except FileNotFoundError, struct.error:
             return 0
 
     def done(self) -> int:

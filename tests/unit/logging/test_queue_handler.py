@@ -1,7 +1,5 @@
 """QueueHandler puts each log record in the queue, and a queue failure never raises."""
 
-from __future__ import annotations
-
 import json
 import logging
 import logging.config

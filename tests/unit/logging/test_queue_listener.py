@@ -3,8 +3,6 @@
 A record that can never be written is dead-lettered so that it does not block later records.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import http.server

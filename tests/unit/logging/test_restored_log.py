@@ -1,7 +1,5 @@
 """logd distinguishes a rotation from a restore that begins by renaming the log."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -5,8 +5,6 @@ in turn, and again at a random step of the next run. The tests then check the co
 Failure messages include the seed.
 """
 
-from __future__ import annotations
-
 import gzip
 import lzma
 import os

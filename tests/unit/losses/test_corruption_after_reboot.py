@@ -4,8 +4,6 @@ Items discarded from an unflushed batch are counted and quarantined. Deleting `c
 same rebuild as a reboot. No consumer runs before the rebuild, so the cursor records no flushes.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

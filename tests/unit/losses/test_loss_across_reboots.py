@@ -1,7 +1,5 @@
 """The sequence numbers that a reboot skips do not count as lost items."""
 
-from __future__ import annotations
-
 import random
 import uuid
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A backup reports the same losses as the original queue."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import mpqueue

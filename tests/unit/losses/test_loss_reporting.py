@@ -4,8 +4,6 @@ The tests corrupt bodies in the segment file of an open queue. They cover callba
 themselves, close the consumer or raise, and consumers that close with a loss still unreported.
 """
 
-from __future__ import annotations
-
 import functools
 import gc
 import logging

@@ -3,8 +3,6 @@
 The tests run the real command and parse its output with prometheus_client.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

@@ -1,7 +1,5 @@
 """Check that the documentation, alert rules and dashboard use valid metric names and queries."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -3,8 +3,6 @@
 The output is parsed independently by prometheus_client, and by promtool if it is installed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import os

@@ -1,7 +1,5 @@
 """Tests for trace propagation and metrics, using the OpenTelemetry SDK's in-memory exporters."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -3,8 +3,6 @@
 Rates are checked against known operations. The real command runs on a pipe and a pseudo-terminal.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """Handlers for the worker pool tests. Each item is a JSON list: [directory, name, action, ...]."""
 
-from __future__ import annotations
-
 import atexit
 import functools
 import json

@@ -1,7 +1,5 @@
 """A queue of jobs for pool_jobs.handle, and the means to observe what the workers do."""
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import socket

@@ -9,7 +9,6 @@ import os
 import signal
 import sqlite3
 import subprocess
-import sys
 import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
@@ -366,9 +365,7 @@ def test_an_iterator_without_pending_work_is_accepted(rig: Rig) -> None:
 
 @pytest.mark.parametrize("wrap", [lambda f: f, functools.partial, functools.singledispatch])
 def test_an_annotation_may_use_an_undefined_name(rig: Rig, wrap: Any) -> None:
-    # From Python 3.14 on, an annotation needs no quotes, because it is evaluated only on request.
-    annotation = "Missing" if sys.version_info >= (3, 14) else "'Missing'"
-    exec(f"def handle(value: {annotation}): pass", namespace := {})
+    exec("def handle(value: Missing): pass", namespace := {})
     rig.put("job")
     assert run(rig, wrap(namespace["handle"])).done == 1
 

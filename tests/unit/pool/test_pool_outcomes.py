@@ -1,7 +1,5 @@
 """The outcome of a handler settles its own item, and no other."""
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Signals, takeover and the output of `mpqueue work`."""
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import os

@@ -4,8 +4,6 @@ This module shares no code with the C core and only the layout tables with the r
 the reader independently. Each image is an ordinary directory that tests can corrupt.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import uuid

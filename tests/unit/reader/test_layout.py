@@ -3,8 +3,6 @@
 A generated C program prints each structure size, field offset and constant for comparison.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Test mpqueue.reader on intact and corrupt images built by reader_image, without the C core."""
 
-from __future__ import annotations
-
 import os
 import random
 import sys
@@ -602,7 +600,7 @@ def test_random_bytes_never_break_the_reader(image: Image, seed: int) -> None:
         try:
             report = verify(image.path)
             bodies = [record.body for record in inspect(image.path).items()]
-        except (FormatError, NotAQueue):
+        except FormatError, NotAQueue:
             assert victim.name == "meta"
             continue
         assert all(body == b"q" * 200 for body in bodies)

@@ -4,8 +4,6 @@ The tests apply random operations or corruption, then compare the reader's items
 core's deliveries and statistics. The random seed is printed.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import random

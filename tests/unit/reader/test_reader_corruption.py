@@ -6,8 +6,6 @@ control file is rebuilt. The reader's results before and after opening must matc
 core delivers and reports as lost.
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Check that mpqueue.reader and the C core agree about held items."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import time

@@ -1,7 +1,5 @@
 """The reader and its commands report every item that they omit, and no loss that did not occur."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A scan that skips frames agrees with a complete scan, and reads a bounded amount of data."""
 
-from __future__ import annotations
-
 import importlib
 import random
 from pathlib import Path

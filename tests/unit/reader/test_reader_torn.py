@@ -6,8 +6,6 @@ corruption. The reader's results before and after recovery must match those of t
 queue must drain completely.
 """
 
-from __future__ import annotations
-
 import shutil
 import struct
 import sys

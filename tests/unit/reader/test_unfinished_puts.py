@@ -1,7 +1,5 @@
 """A scan never treats an item as absent or resolved because its put is still in progress."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

@@ -1,7 +1,5 @@
 """A store that simulates a power cut at a chosen commit."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 

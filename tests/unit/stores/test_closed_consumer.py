@@ -1,7 +1,5 @@
 """An item of a closed consumer can neither be settled nor change an inbox's database."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -3,8 +3,6 @@
 Code written for one implementation must behave the same way on the others.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

@@ -5,8 +5,6 @@ non-durable commits that are lost. The tests reopen the queue and check that dur
 survive, that an acked item returns only if its ack was lost, and that the queue still works.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time
@@ -96,7 +94,7 @@ def test_guarantees_hold_after_a_crash_at_any_commit(
     try:
         for step, pick in steps:
             program.run(step, pick)
-    except (mpqueue.Poisoned, StoreCrashed):
+    except mpqueue.Poisoned, StoreCrashed:
         assert store.dies_at
         assert store.commits >= store.dies_at
     program.consumer.close()
@@ -168,7 +166,7 @@ def test_crash_with_concurrent_producers_loses_nothing(durability: Any, dies_at:
             body = b"%d %d" % (name, number)
             try:
                 queue.put(body)
-            except (mpqueue.Poisoned, mpqueue.Closed):
+            except mpqueue.Poisoned, mpqueue.Closed:
                 return
             accepted.add(body)
 

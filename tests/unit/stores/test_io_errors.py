@@ -1,7 +1,5 @@
 """A failed system call raises OSError with its errno, and is not reported as corruption."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

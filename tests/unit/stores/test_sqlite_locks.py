@@ -1,7 +1,5 @@
 """An SqliteStore keeps its write-ahead log, whatever other code does with its files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from conftest import RunPython

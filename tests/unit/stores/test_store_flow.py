@@ -1,7 +1,5 @@
 """In a StoreQueue, no delayed, failing or crashing item blocks or harms the others."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import signal

@@ -1,7 +1,5 @@
 """In a StoreQueue, the cost of handling one item does not depend on the number of other items."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextvars import Context
 from typing import Any

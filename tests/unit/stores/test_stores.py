@@ -1,7 +1,5 @@
 """Tests of the Store interface and of StoreQueue persistence, locking and error handling."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """`mpqueue bench`: measure throughput and put latency on this machine."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Interpret the results of `mpqueue bench` and identify the bottleneck."""
 
-from __future__ import annotations
-
 import os
 import statistics
 import tempfile

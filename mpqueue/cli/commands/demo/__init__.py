@@ -5,8 +5,6 @@ consumer are killed with SIGKILL and restarted along the way. Every delivered li
 a digest computed directly from the input.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

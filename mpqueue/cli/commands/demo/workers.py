@@ -6,8 +6,6 @@ producer resumes after the last accepted line, so the interrupted batch may be p
 consumer logs each item before acking it, so every acked item is in the log.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import time

@@ -1,7 +1,5 @@
 """`mpqueue doctor`: diagnose a queue and its environment without attaching to it."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import resource
@@ -146,7 +144,7 @@ def _dead_letters(view: Inspection) -> Iterator[Advice]:
         return
     try:
         counts = verify_sample(path)[0].counts
-    except (FormatError, NotAQueue):  # _files() reports the error.
+    except FormatError, NotAQueue:  # _files() reports the error.
         return
     with inspect(path) as letters:
         problems = [

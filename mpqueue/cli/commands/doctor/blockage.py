@@ -4,8 +4,6 @@ Each check is a generator that yields messages, and yields nothing if it finds n
 ends with the remedy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math

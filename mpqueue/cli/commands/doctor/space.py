@@ -1,7 +1,5 @@
 """Compute the disk space and the inodes that a queue needs in order to make progress."""
 
-from __future__ import annotations
-
 import math
 import os
 import stat

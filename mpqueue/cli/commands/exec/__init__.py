@@ -1,7 +1,5 @@
 """`mpqueue exec`: run a command for each item, with retries, timeouts and dead letters."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

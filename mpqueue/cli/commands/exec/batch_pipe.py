@@ -8,8 +8,6 @@ A program such as mawk defeats this check. It keeps reading until its buffer is 
 processes anything, so it can read the last item and still stop early.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -4,8 +4,6 @@ Such a command often succeeds without doing any work, as `rm -f {}` does. A plac
 an error. The runner stops only if the command also succeeds without reading its stdin.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

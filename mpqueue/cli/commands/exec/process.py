@@ -1,7 +1,5 @@
 """Run the user's command on an item or a batch, in its own session."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

@@ -10,8 +10,6 @@ items), and each successful command restores two splits. When the search ends, t
 delayed together, so that they form one batch again.
 """
 
-from __future__ import annotations
-
 import random
 
 from mpqueue._pool.deliveries import Items

@@ -7,8 +7,6 @@ The exit status of a failed batch does not identify the failing item. The runner
 the batch, and counts a failure only against an item that fails on its own.
 """
 
-from __future__ import annotations
-
 import argparse
 import errno
 import math

@@ -6,8 +6,6 @@ The relay never blocks. If the reader of stderr stalls, the commands eventually 
 pipes, but the supervisor continues to handle timeouts and signals.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from select import PIPE_BUF, POLLIN, POLLOUT, poll

@@ -1,7 +1,5 @@
 """`manage.py mpqueue_work`: run the tasks of one queue in a pool of worker processes."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time
