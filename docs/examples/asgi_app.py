@@ -5,8 +5,6 @@
 The event loop serves other requests while a put waits for the disk. Concurrent puts share a flush.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -8,8 +8,6 @@ this machine in a temporary directory. With --network, which requires root, each
 own network namespace.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import itertools
@@ -169,7 +167,7 @@ class Host:
                     connection.request("POST", "/", order)
                     if connection.getresponse().status == 200:
                         self.accepted.append(order)
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 time.sleep(0.01)  # without a response, the order may or may not be queued
             while self.paused:
                 time.sleep(0.01)

@@ -6,8 +6,6 @@ The queue is opened at import time. With `preload_app`, the workers inherit the 
 Otherwise each worker opens its own. Neither case needs a server hook.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from typing import Any
