@@ -29,7 +29,7 @@ from mpqueue.exceptions import UnsettledItem
 _COROUTINE_STARTERS = {"create_task", "ensure_future", "run_coroutine_threadsafe", "gather"}
 _STARTERS = _COROUTINE_STARTERS | {
     *("submit", "apply_async", "map_async", "starmap_async", "run_in_executor"),
-    *("start_soon", "Thread", "Timer", "Process", "spawn", "spawn_later"),
+    *("start_soon", "Thread", "Timer", "Process", "call_in_thread", "spawn", "spawn_later"),
     *("deferToThread", "deferToThreadPool", "callInThread", "spawn_callback", "add_callback"),
 }
 # These methods count as starting background work if the call is the block's last statement and its

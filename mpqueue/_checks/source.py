@@ -1,4 +1,7 @@
-"""Read the application's source code and variables, without running any of its code."""
+"""Read the application's source code and variables, without running any of its code.
+
+The only exception is a lazy import, which is completed when its name is looked up.
+"""
 
 import ast
 import dis
@@ -8,8 +11,9 @@ import inspect
 import linecache
 import re
 import sys
+import types
 from _thread import _local
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import pairwise, takewhile
 from tokenize import TokenError
@@ -31,6 +35,8 @@ CACHED = "<=>"  # The cached result of a `functools.cache` function that has no 
 # enough to find the instance's methods.
 NEW = "<+>"
 _LOCAL_INIT = inspect.getattr_static(_local, "__init__")
+_LAZY_IMPORT = getattr(types, "LazyImportType", None)  # Python 3.15 adds lazy imports.
+_failed_imports: list[object] = []
 
 
 def definition(code: CodeType) -> ast.AST:
@@ -175,26 +181,60 @@ def follow(value: object, attributes: Iterable[str]) -> object:
     - "<=>" (CACHED) is the cached result of a function, and "<+>" (NEW) leaves a class as it is.
     """
     for attribute in attributes:
-        if attribute == NEW:
-            continue
-        if attribute == CACHED:
-            value = _cached_result(value) if is_cache(value) else None
-            continue
-        if attribute.startswith("<") and attribute[1].isdigit():
-            value = next(iter(type(value).__mro__[int(attribute[1:-1]) :]), None)
-            continue
-        if attribute.startswith("<"):
-            value = _variable_of(value, attribute[1:-1]) if type(value) is FunctionType else None
-            continue
-        owner, value = value, inspect.getattr_static(value, attribute, None)
-        if issubclass(type(owner), _local):
-            value = _thread_variables(owner).get(attribute, value)
-        if type(value) is MemberDescriptorType:  # Reading a slot runs no Python code.
-            try:
-                value = value.__get__(owner)
-            except AttributeError, TypeError:  # The slot is empty, or `owner` is a class.
-                value = None
+        value = _attribute_of(_resolve(value), attribute)
+    return _resolve(value)
+
+
+def _attribute_of(owner: object, attribute: str) -> object:
+    if attribute == NEW:
+        return owner
+    if attribute == CACHED:
+        return _cached_result(owner) if is_cache(owner) else None
+    if attribute.startswith("<") and attribute[1].isdigit():
+        return next(iter(type(owner).__mro__[int(attribute[1:-1]) :]), None)
+    if attribute.startswith("<"):
+        return _variable_of(owner, attribute[1:-1]) if type(owner) is FunctionType else None
+    value = inspect.getattr_static(owner, attribute, None)
+    if value is None and type(owner) is ModuleType:
+        return _lazy_submodule(owner, attribute)
+    if issubclass(type(owner), _local):
+        value = _thread_variables(owner).get(attribute, value)
+    if type(value) is MemberDescriptorType:  # Reading a slot runs no Python code.
+        try:
+            return value.__get__(owner)
+        except AttributeError, TypeError:  # The slot is empty, or `owner` is a class.
+            return None
     return value
+
+
+def _resolve(value: Any) -> object:
+    """Return `value`, or the object that it imports if it is a lazy import.
+
+    The checks run before a job's code and remember their results. If they left an import pending,
+    they would never see the files, connections and executors behind it.
+    """
+    if type(value) is not _LAZY_IMPORT:
+        return value
+    return _import_once(value, value.resolve)
+
+
+def _lazy_submodule(package: ModuleType, attribute: str) -> object:
+    """Complete a pending `lazy import package.attribute`, or return None if there is none."""
+    name = f"{vars(package).get('__name__')}.{attribute}"
+    if name not in getattr(sys, "lazy_modules", ()):
+        return None
+    return _import_once(name, lambda: getattr(package, attribute))
+
+
+def _import_once(key: object, load: Callable[[], object]) -> object:
+    """Return the result of `load()`, or None if it fails or has failed before for `key`."""
+    if key not in _failed_imports:
+        try:
+            return load()
+        # The module may be optional. If the job does use it, the job gets the error itself.
+        except Exception, SystemExit:
+            _failed_imports.append(key)
+    return None
 
 
 def _thread_variables(local: Any) -> dict[str, object]:

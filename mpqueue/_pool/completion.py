@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any
 from mpqueue._checks import uncommitted
 from mpqueue._pool import job, stray_errors
 from mpqueue._util import child_status
+from mpqueue._util.dict_types import DICTS
 from mpqueue._util.loaded import loaded_classes
 from mpqueue.exceptions import Reject, Retry
 
@@ -45,7 +46,7 @@ TASK_WAIT_SECONDS = 10.0
 _TIMEOUT_SHARE = 0.8
 
 # The modules whose iterators do their work only when they are consumed, such as `map`.
-_LAZY_MODULES = ("builtins", "itertools", "multiprocessing.pool")
+_LAZY_MODULES = ("builtins", "itertools", "threading", "multiprocessing.pool")
 # Iterators over built-in containers. Unlike `map`, they run no code when they are consumed, so only
 # their elements need to be checked for unfinished work.
 _CONTAINER_ITERATORS = tuple(
@@ -156,7 +157,7 @@ def _find_work(result: object) -> list[object]:
         if kind in (str, int, float, bytes) or id(value) in seen:
             continue
         seen.add(id(value))
-        if issubclass(kind, dict):
+        if issubclass(kind, DICTS):
             in_dicts.extend([*value.keys(), *value.values()])
         elif kind in _DICT_VIEWS:
             in_dicts.extend(value)

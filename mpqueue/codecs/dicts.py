@@ -6,7 +6,9 @@ from contextlib import suppress
 from operator import itemgetter
 from typing import Any
 
-_CONTAINERS = (dict, list, tuple)
+from mpqueue._util.dict_types import DICTS
+
+_CONTAINERS: tuple[type, ...] = (*DICTS, list, tuple)
 
 
 def dict_subclasses(value: Any) -> list[dict[Any, Any]]:
@@ -33,7 +35,7 @@ def _search(value: object) -> Iterator[dict[Any, Any]]:
                 yield part
                 level += map(itemgetter(1), part.items())
             else:
-                level += part
+                level += part.values() if isinstance(part, DICTS) else part
 
 
 def require_single_values(mapping: Any) -> None:

@@ -10,6 +10,7 @@ from enum import Enum
 from functools import partial
 from typing import Any, Literal
 
+from mpqueue._util.dict_types import DICTS
 from mpqueue._util.extras import library
 from mpqueue.codecs.base import Base
 from mpqueue.codecs.dicts import dict_subclasses, require_own_items, require_single_values
@@ -17,7 +18,7 @@ from mpqueue.codecs.plain import check_json_keys
 from mpqueue.codecs.schema import fingerprint, has_loose_equality, time_fields
 
 _SCALARS = (type(None), bool, int, float, str, bytes, bytearray, memoryview)
-_CONTAINERS = (dict, list, tuple, set, frozenset)
+_CONTAINERS: tuple[type[Any], ...] = (*DICTS, list, tuple, set, frozenset)
 _TIMES = (datetime, time)
 # Matches a timestamp or duration that is more precise than a microsecond, as in ":05.123456789".
 _NANOSECONDS = re.compile(r":\d\d\.\d{6}0*[1-9]|\.\d{6}0*[1-9]\d*[Ss]$")
@@ -137,7 +138,7 @@ class Msgspec[T](Base):
         body = self._encode(value)
         # msgspec encodes some dict subclasses as empty although they have items. Look for those if
         # the body may contain an empty dict, which is b"\x80" in MessagePack.
-        if isinstance(value, dict) and (b"{}" if self._is_json else b"\x80") in body:
+        if isinstance(value, DICTS) and (b"{}" if self._is_json else b"\x80") in body:
             for mapping in dict_subclasses(value):
                 require_own_items(mapping)
         if not self._loose_equality:
@@ -188,7 +189,7 @@ def _has_loose_time(value: Any, fields: dict[Any, list[str]]) -> bool:
         if isinstance(value, time):
             return value.tzinfo is not None
         if isinstance(value, _CONTAINERS):
-            parts = [*value, *value.values()] if isinstance(value, dict) else value
+            parts = [*value, *value.values()] if isinstance(value, DICTS) else value
             return any(_has_loose_time(part, fields) for part in parts)
         names = list(getattr(value, "__struct_fields__", ()))
     for name in names:  # noqa: SIM110 (a loop is faster than any())
@@ -320,7 +321,7 @@ def _parts(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Iterator
             raise _changed(sent, received)
         for name in names:
             yield getattr(sent, name, None), getattr(received, name, None)
-    elif isinstance(sent, dict) and isinstance(received, dict):
+    elif isinstance(sent, DICTS) and isinstance(received, DICTS):
         if len(received) < len(sent):
             raise ValueError(
                 "the consumer would receive two dict keys as one; use keys of one type"
@@ -338,7 +339,7 @@ def _parts(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Iterator
             if type(key) not in (int, float) and type(kept) not in (int, float):
                 yield key, kept
             yield field, received[kept]
-    elif isinstance(sent, dict):
+    elif isinstance(sent, DICTS):
         names = _field_names(received) or ()
         encoded = getattr(received, "__struct_encode_fields__", names)
         for key, name in zip(encoded, names, strict=True):
@@ -402,6 +403,6 @@ def _changed(sent: object, received: object) -> ValueError:
 def _check_finite(value: object) -> None:
     if isinstance(value, float) and not math.isfinite(value):
         raise ValueError(f"JSON cannot represent {value}; use format='msgpack'")
-    if isinstance(value, (dict, list, tuple)):
-        for element in value.values() if isinstance(value, dict) else value:
+    if isinstance(value, (DICTS, list, tuple)):
+        for element in value.values() if isinstance(value, DICTS) else value:
             _check_finite(element)

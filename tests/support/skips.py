@@ -12,6 +12,7 @@ from collections.abc import Generator
 import pytest
 
 EXCUSED = (
+    "requires Python 3.15",  # The README's command runs these on the newest interpreter.
     "the format cannot hold it",
     "basedpyright is not installed",  # mypy checks the same file
     # Debian packages older servers.

@@ -47,7 +47,8 @@ def check_other_systems_are_refused() -> None:
     """Check that the first build step on macOS and Windows stops with a pointer to the guide."""
     for system in ("darwin", "win32"):
         script = (
-            "import sys, sysconfig; from scikit_build_core import build; "
+            "import sys, sysconfig, scikit_build_core.build.wheel; "
+            "from scikit_build_core import build; "
             f"sysconfig.get_config_vars(); sys.platform = {system!r}; "
             "build.prepare_metadata_for_build_wheel(sys.argv[1])"
         )

@@ -7,6 +7,7 @@ import time
 from collections import ChainMap
 from collections.abc import Iterator
 from contextlib import closing
+from decimal import Decimal
 from pathlib import Path
 from typing import Any, Literal
 
@@ -15,6 +16,7 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
+from mpqueue._util.dict_types import DICTS
 from mpqueue.aio.executor import deadline_of
 from mpqueue.codecs import Bytes, Msgspec
 from mpqueue.inbox import Inbox
@@ -158,11 +160,14 @@ def test_put_refuses_pointers_next_to_a_datetime_field(queue: Any) -> None:
 
 
 @pytest.mark.parametrize("boolean", [bool, np.bool_])
-def test_a_batch_does_not_ack_a_position_that_maps_to_false(tmp_path: Path, boolean: type) -> None:
+@pytest.mark.parametrize("mapping", [*DICTS, ChainMap])
+def test_a_batch_does_not_ack_a_position_that_maps_to_false(
+    tmp_path: Path, boolean: type, mapping: type
+) -> None:
     with mpqueue.Queue(tmp_path) as q, q.consumer() as consumer:
         q.put_many([b"failed", b"done"])
         with pytest.raises(TypeError, match="dict of booleans"), consumer.reserve_buffer(2) as b:
-            b.ack(positions={0: boolean(False), 1: boolean(True)})
+            b.ack(positions=mapping({0: boolean(False), 1: boolean(True)}))
         assert len(q) == 2
 
 
@@ -235,3 +240,12 @@ def test_ctrl_c_while_an_argument_is_inspected_is_not_discarded(open_queue: Open
         with pytest.raises(KeyboardInterrupt):
             call()
     assert len(q) == 0
+
+
+@pytest.mark.parametrize("mapping", DICTS)
+@pytest.mark.parametrize("value", [{1: 1}, {"price": Decimal("1.5")}, {"x": float("nan")}])
+def test_msgspec_checks_the_contents_of_every_dict_type(mapping: type, value: object) -> None:
+    for outer in mapping(value), [mapping(value)]:
+        with pytest.raises(ValueError, match=r"would receive|cannot represent"):
+            Msgspec(Any).encode(outer)
+    assert Msgspec(Any).encode(mapping(a=[1])) == b'{"a":[1]}'

@@ -1,6 +1,7 @@
 """A job is acked only if the work that it returned or started has succeeded."""
 
 import asyncio
+import builtins
 import contextlib
 import functools
 import gc
@@ -9,6 +10,7 @@ import os
 import signal
 import sqlite3
 import subprocess
+import sys
 import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
@@ -33,6 +35,20 @@ def run(rig: Rig, handler: Any, **options: Any) -> mpqueue.Summary:
 
 async def fail() -> None:
     raise KeyError("broken")
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="requires Python 3.15")
+def test_work_is_found_in_the_types_that_python_3_15_adds(rig: Rig) -> None:
+    results = {
+        "frozendict": lambda: builtins.frozendict(a=ThreadPoolExecutor().submit(divmod, 1, 0)),
+        "serialized": lambda: threading.serialize_iterator(map(str, [1])),
+        "tee": lambda: threading.concurrent_tee(map(str, [1])),
+        "plain": lambda: builtins.frozendict(a=1),
+    }
+    for name in results:
+        rig.put(name)
+    summary = run(rig, lambda value: results[value[2]]())
+    assert (summary.done, summary.dead_lettered) == (1, 3)
 
 
 def test_the_returned_value_decides_the_outcome(rig: Rig) -> None:

@@ -5,6 +5,7 @@
  * I1. Every position that is returned is at least 0 and less than `length`. */
 #include "python/item/positions.h"
 
+#include "python/support/arguments.h"
 #include "python/support/error.h"
 
 /* Returns 1 for a boolean of Python or numpy, 0 for any other object, or -1 on error. The check is
@@ -41,11 +42,14 @@ static int index_of(size_t length, PyObject *object, Py_ssize_t *index)
                 length);
 }
 
-/* Raises TypeError if any value in the dict is False or numpy.False_. Iterating over a dict yields
- * its keys, so {0: True, 1: False} would select item 1 as well as item 0. */
-static int refuse_false_values(PyObject *dict)
+/* Raises TypeError if `which` is a mapping with a value that is False or numpy.False_. Iterating
+ * over a mapping yields its keys, so {0: True, 1: False} would select item 1 as well as item 0. */
+static int refuse_false_values(PyObject *which)
 {
-    PyObject *values = PyDict_Values(dict);
+    const int mapping = is_mapping(which);
+    if (mapping <= 0)
+        return mapping;
+    PyObject *values = PyMapping_Values(which);
     int found = values ? 0 : -1;
     for (Py_ssize_t i = 0; found == 0 && i < PyList_Size(values); i++) {
         PyObject *value = PyList_GetItem(values, i);
@@ -81,7 +85,7 @@ Py_ssize_t *positions_of(size_t length, PyObject *which, Py_ssize_t *count)
         *count = PySlice_AdjustIndices((Py_ssize_t)length, &start, &stop, step);
     } else if (PyIndex_Check(which) && !PySequence_Check(which)) {
         many = PyTuple_Pack(1, which);
-    } else if (!PyDict_Check(which) || refuse_false_values(which) == 0) {
+    } else if (refuse_false_values(which) == 0) {
         many = PySequence_Tuple(which);
     }
     if (!PySlice_Check(which) && !many)

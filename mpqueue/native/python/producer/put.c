@@ -451,14 +451,7 @@ static int iterates_over_keys(PyObject *items)
     int is_frame = PyObject_HasAttrStringWithError(type, "columns");
     if (is_frame > 0)
         is_frame = PyObject_HasAttrStringWithError(type, "ndim");
-    if (is_frame != 0)
-        return is_frame;
-    PyObject *module = PyImport_ImportModule("collections.abc");
-    PyObject *mapping = module ? PyObject_GetAttrString(module, "Mapping") : nullptr;
-    const int result = mapping ? PyObject_IsInstance(items, mapping) : -1;
-    Py_XDECREF(mapping);
-    Py_XDECREF(module);
-    return result;
+    return is_frame != 0 ? is_frame : is_mapping(items);
 }
 
 /* Encodes the values in the iterable `items` and returns their bodies as a tuple. An iterator or

@@ -186,3 +186,15 @@ int delay_parse(PyObject *object, uint64_t otherwise, uint64_t *delay_ns)
     *delay_ns = (uint64_t)(seconds * 1e9);
     return 0;
 }
+
+int is_mapping(PyObject *object)
+{
+    if (PyList_CheckExact(object) || PyTuple_CheckExact(object))
+        return 0;
+    PyObject *module = PyImport_ImportModule("collections.abc");
+    PyObject *mapping = module ? PyObject_GetAttrString(module, "Mapping") : nullptr;
+    const int result = mapping ? PyObject_IsInstance(object, mapping) : -1;
+    Py_XDECREF(mapping);
+    Py_XDECREF(module);
+    return result;
+}

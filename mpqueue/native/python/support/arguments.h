@@ -24,6 +24,8 @@ int seconds_parse(PyObject *object, const char *name, uint64_t *ns);
 /* Parses an unsigned 64-bit integer. `name` is used in the error message. */
 int number_parse(PyObject *object, const char *name, uint64_t *number);
 
+/* Returns 1 if `object` is a collections.abc.Mapping, 0 if it is not, or -1 on error. */
+int is_mapping(PyObject *object);
 int flag_parse(PyObject *object, bool *flag);
 uint64_t deadline_after(uint64_t timeout_ns);
 /* Converts a delay of between 0 and 1e9 seconds to nanoseconds. If `object` is NULL or None, the

@@ -1,0 +1,105 @@
+"""The checks that precede an ack also cover the names that a lazy import provides."""
+
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+
+pytestmark = pytest.mark.skipif(sys.version_info < (3, 15), reason="requires Python 3.15")
+
+HELPERS = """
+import sqlite3, threading
+from concurrent.futures import ThreadPoolExecutor
+
+file, executor = open("out", "ab"), ThreadPoolExecutor()
+db = sqlite3.connect("db")
+db.execute("CREATE TABLE IF NOT EXISTS t (x)")
+
+def write(value):
+    file.write(value)
+
+def insert(value):
+    db.execute("INSERT INTO t VALUES (?)", [value])
+
+def hang(value):
+    threading.Event().wait()
+"""
+CONSUMER = """
+import os, signal, mpqueue
+{imports}
+with mpqueue.Queue("q") as q, q.consumer() as consumer:
+    try:
+        for item in consumer.drain():
+            with item:
+                {statement}
+    except mpqueue.UnsettledItem:
+        pass
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+# Each entry has the interpreter's options, the import statements and the prefix of a helper's name.
+IMPORTS = {
+    "names": ([], "lazy from app.helpers import executor, file, hang, insert, write", ""),
+    "module": ([], "lazy from app import helpers", "helpers."),
+    "submodule": ([], "lazy import app.helpers\nlazy import app.facade", "app.helpers."),
+    "reexported": ([], "import app.facade", "app.facade."),
+    "option": (["-X", "lazy_imports=all"], "import app.helpers", "app.helpers."),
+}
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("app").mkdir()
+    Path("app/__init__.py").touch()
+    Path("app/helpers.py").write_text(HELPERS)
+    Path("app/facade.py").write_text(
+        "lazy from .helpers import executor, file, hang, insert, write"
+    )
+    with mpqueue.Queue("q") as q:
+        q.put_many([b"a", b"b"])
+
+
+def consume(options: list[str], imports: str, statement: str) -> int:
+    """Run a consumer that is killed after its loop, and return the number of items that remain."""
+    Path("main.py").write_text(CONSUMER.format(imports=imports, statement=statement))
+    assert subprocess.run([sys.executable, *options, "main.py"]).returncode == -signal.SIGKILL
+    with mpqueue.Queue("q") as q:
+        return len(q)
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("style", IMPORTS)
+@pytest.mark.parametrize("call", ["write", "file.write"])
+def test_a_file_is_flushed_before_the_ack(style: str, call: str) -> None:
+    options, imports, prefix = IMPORTS[style]
+    consume(options, imports, f"{prefix}{call}(item.value)")
+    assert Path("out").read_bytes() == b"ab"
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("style", IMPORTS)
+@pytest.mark.parametrize("call", ["{0}insert(", "{0}executor.submit({0}hang, "])
+def test_unfinished_work_is_not_acked(style: str, call: str) -> None:
+    options, imports, prefix = IMPORTS[style]
+    statement = f"{call.format(prefix)}item.value)\n            q.flush()"
+    assert consume(options, imports, statement) == 2
+
+
+def test_a_failing_import_in_an_unused_branch_is_harmless_and_runs_once() -> None:
+    Path("broken.py").write_text("with open('tried', 'a') as file: file.write('x')\n1 / 0")
+    statement = "write(item.value) if item.value else broken.save(item.value)"
+    consume([], "lazy import broken\nfrom app.helpers import write", statement)
+    assert (Path("out").read_bytes(), Path("tried").read_text()) == (b"ab", "x")
+
+
+@pytest.mark.parametrize("call", ["insert(value)", "executor.submit(hang, value)"])
+def test_a_pool_does_not_ack_unfinished_work(call: str) -> None:
+    Path("jobs.py").write_text(f"{IMPORTS['names'][1]}\ndef handle(value):\n    {call}\n")
+    command = ["work", "q", "jobs:handle", "-j1", "--until-empty", "--max-attempts", "1"]
+    done = subprocess.run([sys.executable, "-m", "mpqueue", *command], capture_output=True)
+    with mpqueue.Queue("q") as q:
+        assert len(q) + len(q.dead) == 2, done.stderr
