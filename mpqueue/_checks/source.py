@@ -219,9 +219,10 @@ def _resolve(value: Any) -> object:
 
 
 def _lazy_submodule(package: ModuleType, attribute: str) -> object:
-    """Complete a pending `lazy import package.attribute`, or return None if there is none."""
+    """Import `package.attribute` if a lazy import names it or its contents, or else return None."""
     name = f"{vars(package).get('__name__')}.{attribute}"
-    if name not in getattr(sys, "lazy_modules", ()):
+    pending = tuple(getattr(sys, "lazy_modules", ())) if "__path__" in vars(package) else ()
+    if not any(f"{each}.".startswith(f"{name}.") for each in pending):
         return None
     return _import_once(name, lambda: getattr(package, attribute))
 
@@ -231,9 +232,16 @@ def _import_once(key: object, load: Callable[[], object]) -> object:
     if key not in _failed_imports:
         try:
             return load()
-        # The module may be optional. If the job does use it, the job gets the error itself.
-        except Exception, SystemExit:
+        # The job may not need the module. If it does, it gets the error itself.
+        except (Exception, SystemExit) as error:
             _failed_imports.append(key)
+            if not isinstance(error, ModuleNotFoundError):
+                log.warn(
+                    "importing %s raised %r, so mpqueue cannot check whether the work of that "
+                    "module is finished before each ack; make it importable before the first item",
+                    key,
+                    error,
+                )
     return None
 
 

@@ -126,6 +126,8 @@ def _serve(
             step = "load the handler"
             handler = _resolve(application.handler)
             _check_handler(handler)
+            # This completes the handler's lazy imports, which must not use up a job's timeout.
+            databases = connections.HandlerConnections(handler, loop.run_tasks)
         except BaseException as error:
             name = application.handler if "handler" in step else application.initializer
             cause = f"cannot {step} {getattr(name, '__qualname__', name)}: {_summarize(error)}"
@@ -153,7 +155,7 @@ def _serve(
             and end.is_deadlocked(progress)
         )
         try:
-            _run_jobs(end, application, handler, loop, files, job_file)
+            _run_jobs(end, application, handler, databases, loop, files, job_file)
         except BaseException:
             if os.getpid() != pid:
                 raise
@@ -169,13 +171,14 @@ def _run_jobs(
     end: WorkerEnd,
     application: Application,
     handler: Callable[..., Any],
+    databases: connections.HandlerConnections,
     loop: _Loop,
     files: output.OpenFiles,
     job_file: JobFile | None,
 ) -> None:
     queue = application.queue
     pid, reported, codec = os.getpid(), "", queue._bound_codec
-    has_failed, databases = False, connections.HandlerConnections(handler, loop.run_tasks)
+    has_failed = False
     for position, fields in end.jobs(loop.run_until_readable):
         value = fields[0]
         if codec is not None:

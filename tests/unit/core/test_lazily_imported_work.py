@@ -45,6 +45,7 @@ IMPORTS = {
     "names": ([], "lazy from app.helpers import executor, file, hang, insert, write", ""),
     "module": ([], "lazy from app import helpers", "helpers."),
     "submodule": ([], "lazy import app.helpers\nlazy import app.facade", "app.helpers."),
+    "nested": ([], "lazy import app.inner.tools", "app.inner.tools."),
     "reexported": ([], "import app.facade", "app.facade."),
     "option": (["-X", "lazy_imports=all"], "import app.helpers", "app.helpers."),
 }
@@ -53,8 +54,10 @@ IMPORTS = {
 @pytest.fixture(autouse=True)
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    Path("app").mkdir()
+    Path("app/inner").mkdir(parents=True)
     Path("app/__init__.py").touch()
+    Path("app/inner/__init__.py").touch()
+    Path("app/inner/tools.py").write_text(HELPERS)
     Path("app/helpers.py").write_text(HELPERS)
     Path("app/facade.py").write_text(
         "lazy from .helpers import executor, file, hang, insert, write"
@@ -89,11 +92,14 @@ def test_unfinished_work_is_not_acked(style: str, call: str) -> None:
     assert consume(options, imports, statement) == 2
 
 
-def test_a_failing_import_in_an_unused_branch_is_harmless_and_runs_once() -> None:
+def test_a_failing_import_in_an_unused_branch_is_reported_once(
+    capfd: pytest.CaptureFixture[str],
+) -> None:
     Path("broken.py").write_text("with open('tried', 'a') as file: file.write('x')\n1 / 0")
     statement = "write(item.value) if item.value else broken.save(item.value)"
     consume([], "lazy import broken\nfrom app.helpers import write", statement)
     assert (Path("out").read_bytes(), Path("tried").read_text()) == (b"ab", "x")
+    assert capfd.readouterr().err.count("ZeroDivisionError") == 1
 
 
 @pytest.mark.parametrize("call", ["insert(value)", "executor.submit(hang, value)"])
@@ -103,3 +109,14 @@ def test_a_pool_does_not_ack_unfinished_work(call: str) -> None:
     done = subprocess.run([sys.executable, "-m", "mpqueue", *command], capture_output=True)
     with mpqueue.Queue("q") as q:
         assert len(q) + len(q.dead) == 2, done.stderr
+
+
+def test_a_worker_completes_the_imports_before_it_is_ready() -> None:
+    """Otherwise, a slow import would use up the timeout of each worker's first job."""
+    Path("stop.py").write_text("raise KeyboardInterrupt")
+    Path("jobs.py").write_text(
+        "lazy import stop\ndef handle(value):\n    value or stop.save(value)"
+    )
+    command = [sys.executable, "-m", "mpqueue", "work", "q", "jobs:handle", "--until-empty"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert "cannot load the handler" in done.stderr
