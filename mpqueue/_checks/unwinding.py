@@ -281,8 +281,8 @@ def _cancellation() -> Unwinding | None:
         # No loop runs in this thread, so the caller may be in `await to_thread(...)`. Report the
         # cancellation of the task that made that call, if `_cancellations` still has it. Usually
         # the cancellation is gone, because the `await` suspends the task and the call_soon()
-        # callback below then clears it. However, the `await` does not suspend the task
-        # if the thread finishes quickly.
+        # callback below then clears it. However, the `await` does not suspend the task if the
+        # thread finishes quickly.
         task = (reference := _canceled_task.get()) and reference()
         return None if task is None else _cancellations[task][1]
     asyncio: Any = sys.modules["asyncio"]

@@ -62,8 +62,8 @@ def _uses_result(code: CodeType, call: int, use: int) -> bool:
         if ended_line and line != ended_line:
             depends = False
         ends = each.opname.startswith(("STORE_", "POP_"))
-        # A comprehension stores its variables in the middle of a statement, so a store
-        # inside a comprehension does not end the statement.
+        # A comprehension stores its variables in the middle of a statement, so a store inside a
+        # comprehension does not end the statement.
         ended_line = line if ends and not any(_contains(x, each) for x in inlined) else None
         if each.opname.startswith("POP_JUMP") and previous != "CHECK_EXC_MATCH":
             last_read = depends
