@@ -19,7 +19,7 @@ from itertools import pairwise
 from math import inf
 from types import CodeType, FrameType, FunctionType, MethodType
 
-from mpqueue._checks import source
+from mpqueue._checks import lazy_imports, source
 from mpqueue._checks.code_cache import code_cache
 from mpqueue._checks.source import called_name
 from mpqueue._util.loaded import loaded_classes
@@ -197,7 +197,7 @@ def refuse_background_handler(handler: Callable[..., object]) -> None:
 
     def look_up(name: str) -> object:
         first, *attributes = name.split(".")
-        return source.follow(variables.get(first), attributes)
+        return source.follow(lazy_imports.variable(variables, first), attributes)
 
     names = _handler_starters(code, parameters[0]) if parameters else []
     if names and all(_is_starter(look_up, name) for name in names):
@@ -410,7 +410,9 @@ def _is_starter(look_up: Callable[[str], object], name: str) -> bool:
     prefix, _, last = name.rpartition(".")
     if last in _STARTERS and prefix.endswith(_LOOP_GETTERS):
         return True
-    owner, value = prefix and look_up(prefix), look_up(name)
+    # A lazy import can be completed here, because the code does nothing but make this call.
+    value = lazy_imports.import_and_look_up(look_up, name)
+    owner = prefix and look_up(prefix)
     if last not in _STARTERS | _MAPS:
         return type(value) is FunctionType and bool(value.__code__.co_flags & _LAZY)
     if issubclass(type(owner), loaded_classes("asyncio.AbstractEventLoop")):

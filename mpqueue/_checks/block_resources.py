@@ -14,7 +14,7 @@ from itertools import takewhile
 from types import CodeType, FrameType
 
 from mpqueue._checks import buffered_output, late_commit, resources, source, uncommitted
-from mpqueue._checks.call_stack import is_application
+from mpqueue._checks.call_stack import frame_of, is_application
 from mpqueue._checks.code_cache import code_cache
 
 # A call such as `consumer.reserve()`, `traced.process(item)` or `inbox.once(item)` in a `with`
@@ -44,6 +44,10 @@ class _Block:
     # The names that may refer to a connection when the block ends. A name that has no value yet is
     # included, because the block may open a connection and assign it to that name.
     connections: list[str] = field(default_factory=list)
+
+    def unexamined(self) -> _Block:
+        """Return a copy without the results of watch_resources()."""
+        return _Block(self.outer, self.own, self.inner, self.node, self.opened)
 
     @cached_property
     def may_ack(self) -> bool:
@@ -80,6 +84,8 @@ def watch_resources(frame: FrameType) -> None:
     actions = [check] if check else []
     if files:
         actions.insert(0, partial(buffered_output.flush_in_caller, frame.f_code, files))
+    if _used_by(frame, block).imports:
+        actions.append(partial(_check_imported, frame.f_code, blocks, line, block))
     if actions:
         uncommitted.before_ack(frame, actions)
     if actions or block.has_databases:
@@ -92,9 +98,7 @@ def watch_resources(frame: FrameType) -> None:
     used, last_line = _used_by(frame, block), block.node.end_lineno or line
     for first_line, each in blocks.copy().items():
         overlaps = first_line <= last_line and line <= (each.node.end_lineno or first_line)
-        covered = overlaps and all(
-            map(set.issubset, each.used or _search(frame, each), used, strict=True)
-        )
+        covered = overlaps and used.includes(each.used or _search(frame, each))
         unknown = any(source.look_up(frame, name) is None for name in each.own)
         may_enter_item = unknown or any(_is_item(frame, name) for name in each.own)
         if covered or not may_enter_item:
@@ -119,12 +123,31 @@ def before_commit(frame: FrameType, exempt: Container[int]) -> Callable[[], None
     files = _possible_files(frame, block) if block.files is None else block.files
     block.files = files
 
+    line = frame.f_lineno
+
     def finish() -> None:
         buffered_output.flush(frame, files)
         if check:
             check()
+        _check_imported(frame.f_code, blocks, line, block, exempt)
 
     return finish
+
+
+def _check_imported(
+    code: CodeType, blocks: dict[int, _Block], line: int, block: _Block, exempt: Container[int] = ()
+) -> None:
+    """Flush and check the resources that `block` has reached through newly completed imports.
+
+    This function runs at the end of the block. It also replaces `blocks[line]`, so that the later
+    runs of the block know these resources from the start.
+    """
+    if block.used and block.used.is_outdated() and (frame := frame_of(code)):
+        blocks[line] = block = block.unexamined()
+        buffered_output.flush(frame, _possible_files(frame, block))
+        find_at_end = _finder(frame, _possible_connections(frame, block))
+        if check := late_commit.commit_check((), exempt, find_at_end=find_at_end):
+            check()
 
 
 def _possible_connections(frame: FrameType, block: _Block) -> list[str]:
@@ -142,7 +165,10 @@ def _finder(frame: FrameType, names: list[str]) -> Callable[[], list[object]] | 
 
 def _used_by(frame: FrameType, block: _Block) -> resources.Resources:
     """Return the names of the files and connections that `block` uses. The result is cached."""
-    block.used = block.used or _search(frame, block)
+    if block.used is None:
+        found = _search(frame, block)
+        # Keep the result of another thread, which may have derived the other fields from it.
+        block.used = block.used or found
     return block.used
 
 

@@ -34,6 +34,7 @@ from typing import NamedTuple, TypeGuard
 
 from mpqueue._checks import buffered_output, late_commit, source
 from mpqueue._checks.call_stack import is_application_module
+from mpqueue._checks.lazy_imports import PendingImport
 
 LookUp = Callable[[str], object]
 
@@ -54,6 +55,17 @@ class Resources(NamedTuple):
 
     outputs: set[str]  # The dotted names that the code writes to, as in `self.log.write()`.
     connections: set[str]  # The dotted names on which the code executes SQL.
+    # The lazy imports that the search could not follow. It must be repeated when one has completed.
+    imports: set[PendingImport]
+
+    def includes(self, other: Resources) -> bool:
+        """Return whether `other` has nothing that is missing here."""
+        has_names = other.outputs <= self.outputs and other.connections <= self.connections
+        return has_names and other.imports <= self.imports
+
+    def is_outdated(self) -> bool:
+        """Return whether the application has completed an import that may hide more resources."""
+        return any(map(PendingImport.is_complete, self.imports))
 
 
 class _Scope(NamedTuple):
@@ -253,16 +265,28 @@ def used_by(nodes: Iterable[ast.AST], look_up: LookUp, module: object) -> Resour
     their module. The search includes the application's functions that `nodes` call, but a call is
     followed only if the called name already refers to a function.
     """
-    scopes, search = list(map(_Scope, nodes)), _Search(look_up, module)
-    found = _collect(scopes, search, look_up)
+    imports: set[PendingImport] = set()
+
+    def value_of(name: str) -> object:
+        if type(value := look_up(name)) is not PendingImport:
+            return value
+        imports.add(value)
+        return None
+
+    scopes, search = list(map(_Scope, nodes)), _Search(value_of, module)
+    outputs, connections = _collect(scopes, search, value_of)
     # Follow the methods of objects that the code creates, as in `Job().run()`, only in a second
     # pass. Such methods can be numerous, and could otherwise exhaust the limits _FUNCTIONS_MAX and
     # _CALLS_MAX before the search reaches the functions that the code calls directly.
     if search.has_seen_class:
         search.follow_new_objects()
-        for names, more in zip(found, _collect(scopes, search, look_up), strict=True):
-            names.update(name for name in more if not _needs_instance(name, look_up))
-    return found
+        second_pass = _collect(scopes, search, value_of)
+        for names, more in zip((outputs, connections), second_pass, strict=True):
+            names.update(name for name in more if not _needs_instance(name, value_of))
+    # The search has not looked up a name that is only an argument, as in `print(x, file=log)`.
+    for name in outputs | connections:
+        value_of(name.removesuffix(buffered_output.OPTIONAL))
+    return Resources(outputs, connections, imports)
 
 
 def _needs_instance(name: str, look_up: LookUp) -> bool:
@@ -277,28 +301,28 @@ def _needs_instance(name: str, look_up: LookUp) -> bool:
     return getattr_static(look_up(kind), rest.partition(".")[0], ...) is ...
 
 
-def _collect(scopes: list[_Scope], search: _Search, look_up: LookUp) -> Resources:
+def _collect(scopes: list[_Scope], search: _Search, look_up: LookUp) -> tuple[set[str], set[str]]:
     """Return the names of the files and connections that `scopes` and their callees use.
 
     The calls are followed breadth-first.
     """
-    found, pending = Resources(set(), set()), deque(scopes)
+    files, connections, pending = set[str](), set[str](), deque(scopes)
     # For each function, the sets of arguments with which it has been examined.
     seen: dict[object, set[object]] = {}
     while pending:
         scope = pending.popleft()
         for node in late_commit.connections_in(scope.node):
-            found.connections.update(search.names_of(node, scope))
+            connections.update(search.names_of(node, scope))
         for call, is_optional in _calls_in(scope):
             suffix = buffered_output.OPTIONAL if is_optional else ""
             outputs = search.names_of(buffered_output.output_of(call), scope)
-            found.outputs.update(output + suffix for output in outputs)
+            files.update(output + suffix for output in outputs)
             # Some versions of Python cannot inspect an object whose class is unhashable.
             with suppress(*source.UNREADABLE, TypeError):
                 for callee in search.callees(call, search.names_of(call.func, scope), scope):
                     if _add_call(seen, look_up(callee.function), (callee.arguments, is_optional)):
                         pending.append(callee._replace(is_optional=is_optional))
-    return found
+    return files, connections
 
 
 def _add_call(seen: dict[object, set[object]], function: object, arguments: object) -> bool:
@@ -384,7 +408,7 @@ def _ignored_by(node: ast.AST) -> set[str]:
 def handler_connections(handler: object) -> Callable[[], Iterator[object]] | None:
     """Return a function that looks up the connections on which a pool's handler executes SQL.
 
-    Return None if there are none.
+    Return None if the handler cannot have any.
     """
 
     def look_up(name: str) -> object:
@@ -392,8 +416,16 @@ def handler_connections(handler: object) -> Callable[[], Iterator[object]] | Non
         return source.follow(handler if first == "handler" else source.module(first), attributes)
 
     module = getattr(handler.func if type(handler) is partial else handler, "__module__", None)
-    names = used_by([ast.Call(ast.Name("handler"), [], [])], look_up, module).connections
-    return (lambda: (late_commit.connection_of(look_up(x)) for x in names)) if names else None
+    search = partial(used_by, [ast.Call(ast.Name("handler"), [], [])], look_up, module)
+    used = search()
+
+    def connections() -> Iterator[object]:
+        nonlocal used
+        if used.is_outdated():
+            used = search()
+        return (late_commit.connection_of(look_up(name)) for name in used.connections)
+
+    return connections if used.connections or used.imports else None
 
 
 def _unwrap(name: str, look_up: LookUp) -> tuple[str, list[str]]:

@@ -1,7 +1,4 @@
-"""Read the application's source code and variables, without running any of its code.
-
-The only exception is a lazy import, which is completed when its name is looked up.
-"""
+"""Read the application's source code and variables, without running any of its code."""
 
 import ast
 import dis
@@ -11,15 +8,15 @@ import inspect
 import linecache
 import re
 import sys
-import types
 from _thread import _local
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from itertools import pairwise, takewhile
 from tokenize import TokenError
 from types import CodeType, FrameType, FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
 
+from mpqueue._checks.lazy_imports import PendingImport, variable
 from mpqueue._util import log
 
 # The exceptions that can occur while the application's source code is read and analyzed. Callers
@@ -35,8 +32,6 @@ CACHED = "<=>"  # The cached result of a `functools.cache` function that has no 
 # enough to find the instance's methods.
 NEW = "<+>"
 _LOCAL_INIT = inspect.getattr_static(_local, "__init__")
-_LAZY_IMPORT = getattr(types, "LazyImportType", None)  # Python 3.15 adds lazy imports.
-_failed_imports: list[object] = []
 
 
 def definition(code: CodeType) -> ast.AST:
@@ -133,11 +128,16 @@ def called_name(call: ast.Call) -> str:
 
 
 def look_up(frame: FrameType, name: str) -> object:
-    """Return the value of a variable or dotted name in `frame`, or None if it has none."""
+    """Return the value of a variable or dotted name in `frame`, or None if it has none.
+
+    The result is a `PendingImport` if the value depends on a lazy import that has not run.
+    """
     first, *attributes = name.split(".")
     if first.startswith("@"):
         return follow(module(first), attributes)
-    return follow(frame.f_locals.get(first, frame.f_globals.get(first)), attributes)
+    variables = frame.f_locals  # At the top level of a module, these are the global variables.
+    is_local = variables is not frame.f_globals and first in variables
+    return follow(variables[first] if is_local else variable(frame.f_globals, first), attributes)
 
 
 def is_cache(value: object) -> bool:
@@ -181,8 +181,9 @@ def follow(value: object, attributes: Iterable[str]) -> object:
     - "<=>" (CACHED) is the cached result of a function, and "<+>" (NEW) leaves a class as it is.
     """
     for attribute in attributes:
-        value = _attribute_of(_resolve(value), attribute)
-    return _resolve(value)
+        if type(value) is not PendingImport:
+            value = _attribute_of(value, attribute)
+    return value
 
 
 def _attribute_of(owner: object, attribute: str) -> object:
@@ -194,9 +195,12 @@ def _attribute_of(owner: object, attribute: str) -> object:
         return next(iter(type(owner).__mro__[int(attribute[1:-1]) :]), None)
     if attribute.startswith("<"):
         return _variable_of(owner, attribute[1:-1]) if type(owner) is FunctionType else None
+    if issubclass(type(owner), ModuleType):
+        # Bypass a subclass's __getattribute__(), which may load the module.
+        value = variable(object.__getattribute__(owner, "__dict__"), attribute)
+        if value is not None:
+            return value
     value = inspect.getattr_static(owner, attribute, None)
-    if value is None and type(owner) is ModuleType:
-        return _lazy_submodule(owner, attribute)
     if issubclass(type(owner), _local):
         value = _thread_variables(owner).get(attribute, value)
     if type(value) is MemberDescriptorType:  # Reading a slot runs no Python code.
@@ -205,44 +209,6 @@ def _attribute_of(owner: object, attribute: str) -> object:
         except AttributeError, TypeError:  # The slot is empty, or `owner` is a class.
             return None
     return value
-
-
-def _resolve(value: Any) -> object:
-    """Return `value`, or the object that it imports if it is a lazy import.
-
-    The checks run before a job's code and remember their results. If they left an import pending,
-    they would never see the files, connections and executors behind it.
-    """
-    if type(value) is not _LAZY_IMPORT:
-        return value
-    return _import_once(value, value.resolve)
-
-
-def _lazy_submodule(package: ModuleType, attribute: str) -> object:
-    """Import `package.attribute` if a lazy import names it or its contents, or else return None."""
-    name = f"{vars(package).get('__name__')}.{attribute}"
-    pending = tuple(getattr(sys, "lazy_modules", ())) if "__path__" in vars(package) else ()
-    if not any(f"{each}.".startswith(f"{name}.") for each in pending):
-        return None
-    return _import_once(name, lambda: getattr(package, attribute))
-
-
-def _import_once(key: object, load: Callable[[], object]) -> object:
-    """Return the result of `load()`, or None if it fails or has failed before for `key`."""
-    if key not in _failed_imports:
-        try:
-            return load()
-        # The job may not need the module. If it does, it gets the error itself.
-        except (Exception, SystemExit) as error:
-            _failed_imports.append(key)
-            if not isinstance(error, ModuleNotFoundError):
-                log.warn(
-                    "importing %s raised %r, so mpqueue cannot check whether the work of that "
-                    "module is finished before each ack; make it importable before the first item",
-                    key,
-                    error,
-                )
-    return None
 
 
 def _thread_variables(local: Any) -> dict[str, object]:
@@ -258,5 +224,5 @@ def _thread_variables(local: Any) -> dict[str, object]:
 def _variable_of(function: FunctionType, name: str) -> object:
     cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
     with suppress(ValueError):  # The nonlocal variable has no value.
-        return cells[name].cell_contents if name in cells else function.__globals__.get(name)
+        return cells[name].cell_contents if name in cells else variable(function.__globals__, name)
     return None

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from mpqueue._checks import buffered_output, late_commit, resources, source
 from mpqueue._checks.code_cache import code_cache
+from mpqueue._checks.lazy_imports import PendingImport
 
 # The state that begin_work() saves for finish_work(), separately for each thread or task:
 # - The id() of the frame that last called get().
@@ -40,6 +41,7 @@ class _Names(NamedTuple):
     # The names in the `with` statements around task_done() that may refer to files. They are
     # flushed even if no write to them was found in the source code.
     entered_files: list[str]
+    imports: list[PendingImport]  # The lazy imports that may hide more files and connections.
 
 
 def begin_work(frame: FrameType) -> None:
@@ -48,7 +50,7 @@ def begin_work(frame: FrameType) -> None:
     `frame` is the function that is calling get().
     """
     names = _names_of(frame)
-    if not (names.entered or names.connections):
+    if not (names.entered or names.connections or names.imports):
         return
     values = {name: source.look_up(frame, name) for name in names.entered + names.connections}
     names.entered[:] = [x for x in names.entered if late_commit.is_database(values.get(x))]
@@ -75,6 +77,11 @@ def finish_work(frame: FrameType, is_last_item: bool) -> bool:
         UnsettledItem: A connection has uncommitted writes.
     """
     names = _names_of(frame)
+    if any(map(PendingImport.is_complete, names.imports)):
+        # Update `connections` in place too, because the check from begin_work() uses that list.
+        found = _find_names(frame)
+        names.connections[:] = found.connections
+        names = _cached_names(frame.f_code)[0] = found._replace(connections=names.connections)
     if outputs := names.outputs:
         outputs[:] = [each for each in outputs if buffered_output.may_be_file(frame, each)]
         buffered_output.flush(frame, outputs)
@@ -110,14 +117,16 @@ def _find_names(frame: FrameType) -> _Names:
             function = source.definition(code)
             work = [loop for loop in _loops_in(function) if _task_queues(loop)] or [function]
             look_up, module = partial(source.look_up, frame), frame.f_globals.get("__name__")
-            outputs, connections = resources.used_by(work, look_up, module)
+            outputs, connections, imports = resources.used_by(work, look_up, module)
             entered = sorted(_entered_in(function))
             # If the function calls task_done() on several queues, uncommitted writes could belong
             # to another queue's item, so check no connections.
             if len(_task_queues(function)) > 1:
-                return _Names(sorted(outputs), [], [], entered)
-            return _Names(sorted(outputs), entered, sorted(connections), entered.copy())
-    return _Names([], [], [], [])
+                return _Names(sorted(outputs), [], [], entered, list(imports))
+            return _Names(
+                sorted(outputs), entered, sorted(connections), entered.copy(), list(imports)
+            )
+    return _Names([], [], [], [], [])
 
 
 def _loops_in(node: ast.AST) -> Iterator[ast.AST]:

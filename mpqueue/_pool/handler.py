@@ -126,7 +126,6 @@ def _serve(
             step = "load the handler"
             handler = _resolve(application.handler)
             _check_handler(handler)
-            # This completes the handler's lazy imports, which must not use up a job's timeout.
             databases = connections.HandlerConnections(handler, loop.run_tasks)
         except BaseException as error:
             name = application.handler if "handler" in step else application.initializer

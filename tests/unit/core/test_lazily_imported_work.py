@@ -92,14 +92,68 @@ def test_unfinished_work_is_not_acked(style: str, call: str) -> None:
     assert consume(options, imports, statement) == 2
 
 
-def test_a_failing_import_in_an_unused_branch_is_reported_once(
-    capfd: pytest.CaptureFixture[str],
-) -> None:
-    Path("broken.py").write_text("with open('tried', 'a') as file: file.write('x')\n1 / 0")
-    statement = "write(item.value) if item.value else broken.save(item.value)"
-    consume([], "lazy import broken\nfrom app.helpers import write", statement)
-    assert (Path("out").read_bytes(), Path("tried").read_text()) == (b"ab", "x")
-    assert capfd.readouterr().err.count("ZeroDivisionError") == 1
+def test_an_import_in_an_unused_branch_does_not_run() -> None:
+    Path("unused.py").write_text("open('imported', 'w').close()")
+    statement = "write(item.value) if item.value else unused.save(item.value)"
+    consume([], "lazy import unused\nlazy from app.helpers import write", statement)
+    assert (Path("out").read_bytes(), Path("imported").exists()) == (b"ab", False)
+
+
+def test_an_import_that_a_later_item_completes_is_checked() -> None:
+    consume([], IMPORTS["names"][1], "item.value == b'b' and write(item.value)")
+    assert Path("out").read_bytes() == b"b"
+
+
+def test_a_file_that_is_only_an_argument_is_flushed() -> None:
+    Path("logs.py").write_text("log = open('out', 'a')")
+    consume([], "lazy from logs import log", "print(item.value, file=log)")
+    assert Path("out").read_text() == "b'a'\nb'b'\n"
+
+
+# Each program calls handle() for one item, and is killed if it survives the ack.
+PROGRAMS = {
+    "block": "with q.consumer() as consumer, consumer.reserve() as item:\n    handle(item.value)",
+    "task_done": "value = q.get()\nhandle(value)\nq.task_done()",
+    "inbox": (
+        "consumer = q.consumer()\ninbox = Inbox(sqlite3.connect('inbox'), consumer)\n"
+        "item = consumer.reserve()\nwith inbox.once(item):\n    handle(item.value)"
+    ),
+}
+JOBS = """
+import os
+lazy import configured
+
+def handle(value):
+    os.environ["OUT"] = "chosen"
+    configured.{}(value)
+"""
+
+
+def run_job(program: str, helper: str) -> subprocess.CompletedProcess[str]:
+    """Process one item with a helper whose module reads a setting that the job makes."""
+    Path("configured.py").write_text(
+        "import os" + HELPERS.replace('"out"', 'os.environ.get("OUT", "default")')
+    )
+    Path("jobs.py").write_text(JOBS.format(helper))
+    Path("main.py").write_text(
+        "import os, sqlite3, mpqueue\nfrom mpqueue.inbox import Inbox\nfrom jobs import handle\n"
+        f"q = mpqueue.Queue('q')\n{PROGRAMS[program]}\nos.kill(os.getpid(), 9)"
+    )
+    return subprocess.run([sys.executable, "main.py"], capture_output=True, text=True)
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_a_module_is_imported_after_the_job_has_configured_it(program: str) -> None:
+    done = run_job(program, "write")
+    assert done.returncode == -signal.SIGKILL, done.stderr
+    assert (Path("chosen").read_bytes(), Path("default").exists()) == (b"a", False)
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_the_job_that_completes_an_import_must_commit(program: str) -> None:
+    assert "uncommitted writes" in run_job(program, "insert").stderr
 
 
 @pytest.mark.parametrize("call", ["insert(value)", "executor.submit(hang, value)"])
@@ -111,12 +165,9 @@ def test_a_pool_does_not_ack_unfinished_work(call: str) -> None:
         assert len(q) + len(q.dead) == 2, done.stderr
 
 
-def test_a_worker_completes_the_imports_before_it_is_ready() -> None:
-    """Otherwise, a slow import would use up the timeout of each worker's first job."""
-    Path("stop.py").write_text("raise KeyboardInterrupt")
-    Path("jobs.py").write_text(
-        "lazy import stop\ndef handle(value):\n    value or stop.save(value)"
-    )
+def test_a_worker_imports_a_module_after_the_job_has_configured_it() -> None:
+    run_job("block", "write")
     command = [sys.executable, "-m", "mpqueue", "work", "q", "jobs:handle", "--until-empty"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
-    assert "cannot load the handler" in done.stderr
+    subprocess.run(command, check=True)
+    assert Path("chosen").read_bytes().endswith(b"b")
+    assert not Path("default").exists()
