@@ -17,6 +17,7 @@ The pool replaces the worker instead, in two cases:
 """
 
 import gc
+import inspect
 import sys
 import weakref
 from collections.abc import Callable
@@ -25,6 +26,7 @@ from contextlib import suppress
 from typing import Any
 
 from mpqueue._checks import late_commit, resources
+from mpqueue._pool import aiosqlite_threads
 from mpqueue._pool.sqlalchemy_sessions import JobSessions, open_sessions
 from mpqueue._util.loaded import loaded_classes
 from mpqueue.exceptions import UnsettledItem
@@ -96,6 +98,7 @@ class HandlerConnections:
         # first one. Only these connections are known to have no uncommitted writes of acked jobs.
         self._always_checked: set[int] | None = None
         self._sessions = JobSessions()
+        self._is_async = any(map(inspect.iscoroutinefunction, (handler, type(handler).__call__)))
 
     def begin_job(self) -> Callable[[], None] | None:
         """Return a function to call after the job, which raises if the job left uncommitted writes.
@@ -140,12 +143,14 @@ class HandlerConnections:
         with suppress(Exception):
             checked = self._always_checked
             safe = (each for each in self._checkable() if checked is None or id(each) in checked)
-            return any(map(late_commit.is_writing, safe))
+            writing = list(filter(late_commit.is_writing, safe))
+            aiosqlite_threads.to_roll_back.update(filter(late_commit.is_aiosqlite, writing))
+            return bool(writing)
         return False
 
     def _checkable(self) -> list[object]:
         found = (each for each in self._look_up() if each is not None) if self._look_up else ()
-        return late_commit.job_connections(found)
+        return late_commit.job_connections(found, self._is_async)
 
 
 def free_discarded_connections() -> None:
