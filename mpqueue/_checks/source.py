@@ -42,7 +42,7 @@ def definition(code: CodeType) -> ast.AST:
     """
     path = code.co_filename
     for _ in range(2):
-        lines = linecache.getlines(path) or _lines_from_loader(code)
+        lines = linecache.getlines(path) or _interactive_lines(code) or _lines_from_loader(code)
         with suppress(SyntaxError, TokenError):
             if lines and (node := _parse(lines, code)) and _matches(node, code):
                 return _mangle(node, code)
@@ -85,6 +85,13 @@ def _parse(lines: list[str], code: CodeType) -> ast.AST | None:
     header = "if 1:" if text.startswith((" ", "\t")) else ""
     nodes = ast.walk(ast.parse(header + "\n" * skipped + text))
     return next((x for x in nodes if isinstance(x, ast.FunctionDef | ast.AsyncFunctionDef)), None)
+
+
+def _interactive_lines(code: CodeType) -> list[str]:
+    """Return the source lines of code from `python -c` or the interactive prompt."""
+    # Python keeps these lines for tracebacks, but has no public accessor for them.
+    accessor = getattr(linecache, "_getlines_from_code", None)
+    return accessor(code) if accessor else []
 
 
 def _lines_from_loader(code: CodeType) -> list[str]:
