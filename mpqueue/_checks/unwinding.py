@@ -26,12 +26,12 @@ _CALLBACK_RUNNERS = {"Future._invoke_callbacks", "Future.add_done_callback"}
 
 
 class Unwinding(NamedTuple):
-    """An exception that is ending the caller's work on an item, and the thread that raised it."""
+    """An exception that aborts the processing of an item, and the thread that raised it."""
 
     kind: type[BaseException]
     thread: int  # The ID of the thread or greenlet, from `threads.current.key`.
     notes: dict[str, Any]  # The exception's __dict__, in which count() keeps its counter.
-    # The class name of the cancellation or timeout that ended the job, or "". The `forwarding`
+    # The class name of the cancellation or timeout that aborted the job, or "". The `forwarding`
     # decorator saves it from job_cancellation().
     canceled_by: str = ""
 
@@ -51,9 +51,9 @@ class Unwinding(NamedTuple):
     def count(self, step: int) -> bool:
         """Count a get() (`step` is 1) or task_done() (-1) made while this exception propagates.
 
-        Return True if the call is a task_done() for work that this exception has ended. That is the
-        case in `finally: q.task_done()`, where the item was received before the exception was
-        raised.
+        Return True if the call is a task_done() for an item whose processing this exception has
+        aborted. That is the case in `finally: q.task_done()`, where the item was received before
+        the exception was raised.
 
         A `finally` block may also drain the queue with pairs of get() and task_done(). The
         exception does not affect those items, so the result is False for a task_done() that follows
@@ -75,11 +75,11 @@ _canceled_task: ContextVar[ref[Any] | None] = ContextVar("mpqueue_canceled_task"
 
 
 def current(stack: Stack | None = None) -> Unwinding | None:
-    """Return the exception that has interrupted the caller's work on an item, or None.
+    """Return the exception that has aborted the caller's processing of an item, or None.
 
-    SystemExit, KeyboardInterrupt and cancellations always count. An ordinary exception counts only
-    if it will propagate, because an `except` block may still finish the work. For example,
-    `except Empty:` may write out the items collected so far.
+    SystemExit, KeyboardInterrupt and cancellations are reported even if the application catches
+    them. An ordinary exception is reported only if it will propagate, because an `except` block may
+    still finish the work. For example, `except Empty:` may write out the items collected so far.
 
     The search starts with this thread's active exceptions. If `stack` is given, it continues with
     the coroutines that await the caller. Inside a method decorated with `forwarding`, it then tries
@@ -114,11 +114,14 @@ def hidden_by_close(on_entry: int) -> BaseException | None:
 
 
 def _unhandled(innermost: BaseException, stack: Stack | None) -> BaseException | None:
-    """Return the first active exception that ends the caller's work, starting with `innermost`.
+    """Return the innermost active exception that is unhandled, or None if all are handled.
 
-    An exception is "active" while an `except` or `finally` clause is running for it. Nested clauses
-    can make several exceptions active at once. This function finds the outer ones by following
-    `__context__`, and skips the exceptions in that chain whose clauses have ended.
+    An exception is "active" while an `except` or `finally` clause is running for it. It counts as
+    handled only if it is an instance of `Exception` and its clause will not propagate it. A
+    SystemExit or KeyboardInterrupt is therefore returned even if an `except` clause has caught it.
+
+    Nested clauses can make several exceptions active at once. The search starts with `innermost`
+    and follows `__context__` to the outer exceptions, skipping those whose clauses have ended.
     """
     error: BaseException | None = innermost
     seen: dict[int, FrameType | None] = {}  # The frame that last caught each exception, by id().
@@ -245,7 +248,7 @@ def _failure(error: BaseException | None) -> Unwinding | None:
 
 
 def job_cancellation() -> str:
-    """Return the class name of the cancellation or timeout that has ended the caller's job.
+    """Return the class name of the cancellation or timeout that has aborted the caller's job.
 
     Return "" if there is none, or if it is part of a shutdown.
 
@@ -279,10 +282,9 @@ def _cancellation() -> Unwinding | None:
     """
     if (loop := running_loop()) is None:
         # No loop runs in this thread, so the caller may be in `await to_thread(...)`. Report the
-        # cancellation of the task that made that call, if `_cancellations` still has it. Usually
-        # the cancellation is gone, because the `await` suspends the task and the call_soon()
-        # callback below then clears it. However, the `await` does not suspend the task if the
-        # thread finishes quickly.
+        # cancellation of the task that made that call, if it is still in `_cancellations`. The
+        # call_soon() callback below removes the cancellation when the `await` suspends the task.
+        # If the thread finishes quickly, the task is not suspended, and the cancellation remains.
         task = (reference := _canceled_task.get()) and reference()
         return None if task is None else _cancellations[task][1]
     asyncio: Any = sys.modules["asyncio"]
@@ -305,7 +307,7 @@ def _cancellation() -> Unwinding | None:
 
 @code_cache
 def _propagates(code: CodeType, offset: int, level: int) -> bool | None:
-    """Return whether an exception handler that is running at `offset` passes its exception on.
+    """Return whether the exception handler running at `offset` will propagate its exception.
 
     `level` is 0 for the innermost handler, 1 for the handler that contains it, and so on. The
     result is None if there is no such handler.

@@ -13,8 +13,8 @@ sequence, loop or pipeline fails if any of its commands fails.
 An interrupted command cannot report its progress, so forwarding resumes from the offset stored in
 the queue. A batch may therefore be repeated. A repeated record has the same `id` as before.
 
-The offset in the queue stays unchanged while the forwarder resends acked records, so it cannot show
-the progress of a resend. The sink saves that progress separately, in `Command.receipt`.
+Resending acked records does not change the offset that is stored in the queue. The sink therefore
+saves the progress of a resend in `Command.receipt`, so that an interrupted resend can continue.
 """
 
 import functools
@@ -42,8 +42,9 @@ _PERMANENT_FAILURES = (os.EX_DATAERR, 100)
 _SIGNALS = {each.value: each.name for each in signal.Signals}
 _CANNOT_RUN = (126, 127)
 _EXIT_CHECK_MS = 10
-# A command is considered broken if this many runs fail before any has worked. The number is high
-# enough for the forwarder to try smaller batches and longer timeouts.
+# Unless a retry timeout is set, `Forwarder.run(once=True)` gives up if the command has run this
+# many times and has never confirmed or rejected a record. The number is high enough for the
+# forwarder to try smaller batches and longer timeouts first.
 _FIRST_RUNS = 10
 # The shell receives the command in this environment variable, because the command may contain
 # secrets. Other users can read a process's command line, but not its environment.
@@ -146,11 +147,13 @@ class Command(BaseSink):
         return self._confirmed
 
     def _load_omissions(self) -> str:
-        """Return "", which stands for an empty list of the items that the sink lacks.
+        """Return "" (an empty list), because this sink does not need to store omissions.
 
-        A command cannot store such a list, but does not need one. Other sinks need it because they
-        keep their offset if the queue is rolled back to a snapshot. This sink's offset is stored in
-        the queue, so it is rolled back too.
+        Omissions are items that were never sent although later items were, such as dead letters.
+        If the queue is rolled back to a snapshot, it can forget which items were omitted. Other
+        sinks keep their newer offset, so without the list, the forwarder would assume that they
+        have those items. This sink's offset is stored in the queue and is rolled back with it, so
+        the forwarder cannot make that mistake.
         """
         return ""
 
@@ -201,8 +204,9 @@ class Command(BaseSink):
             os.set_blocking(read_fd, False)
             if code == 0 and self._reaper.was_terminated():
                 # The reaper (the helper process that kills orphaned commands) has received SIGTERM,
-                # so the command may have too. The signal stays pending in that reaper, so close it
-                # and let the retry start a new one.
+                # so the command may have received it too and exited with its work unfinished. Close
+                # the reaper, so that the retry starts a new one. The signal stays pending in the
+                # old reaper, and would make every later run appear to be interrupted.
                 self.close()
                 raise SinkUnavailable("SIGTERM may have interrupted the command")
             if code == 0 and (unread := unwritten + len(source.read() or b"")):
@@ -231,8 +235,8 @@ class Command(BaseSink):
             start_new_session=True,
             # If this process dies, a pipe to the reaper process closes. The reaper then kills the
             # command, which it finds by an ID in the command's environment. The child has that
-            # environment only after exec(). With close_fds=False, the child holds the pipe open
-            # until exec(), so the reaper cannot start its search too early.
+            # environment only after exec(), so an earlier search would miss it. With
+            # close_fds=False, the child holds the pipe open until exec(), which prevents that.
             close_fds=False,
         )
         try:

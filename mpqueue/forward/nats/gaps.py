@@ -35,9 +35,9 @@ class Missing(NamedTuple):
 
     items: str = ""
     # A description of the gaps between stored messages, or "" if acks remove messages. The
-    # operator's --acked skip applies only while this text is unchanged. The text therefore omits
-    # the missing items before the oldest stored message, whose number grows whenever a reader
-    # purges the stream.
+    # operator's --acked skip applies only while this text is unchanged. The text omits the missing
+    # items before the oldest stored message, because each purge of the stream adds to those items
+    # and would otherwise invalidate the operator's choice.
     extent: str = ""
 
     def with_missed(self, missed: int) -> Missing:
@@ -112,8 +112,9 @@ async def read_anchor(
     previous = Anchor(*saved) if saved else Anchor(0, "", 0)
     if verified and previous.seq == seq:  # The timestamp is known, so do not read it again.
         return previous._replace(item=item)
-    # Only the timestamp distinguishes a message from a republished copy. If the timestamp is
-    # unknown, keep the previous anchor, which only makes a later search start further back.
+    # An anchor needs a timestamp, because nothing else distinguishes a message from a republished
+    # copy. If the timestamp is unknown, keep the previous anchor. That is safe, because a later
+    # search then starts at an older message.
     time = await messages.time_of(seq)
     return previous if time == UNKNOWN_TIME else Anchor(seq, time, item)
 
@@ -152,7 +153,8 @@ class GapSearch:
     def _ends_before_reboot(self) -> bool:
         """Whether the subject's newest item has an earlier epoch than the last confirmed item.
 
-        A queue begins a new epoch when its machine is rebooted, for example.
+        If so, the queue's control file was rebuilt between those two items, as it is after a
+        reboot.
         """
         return self.messages.offset(self.last)[0] < self.seen.confirmed[0]
 
@@ -187,7 +189,7 @@ class GapSearch:
     ) -> Missing:
         """Describe all gaps up to the offset `until`, for the error that asks for --acked.
 
-        The first gap would not be enough, because --acked skip dismisses all of them.
+        The operator must be told about every gap, because --acked skip dismisses all of them.
         """
         if self.seen.corrupt or self.seen.leader_is_intact:
             return Missing()  # Reading the leader's messages would not show which are missing.
@@ -196,7 +198,9 @@ class GapSearch:
         sent = self.source.sent
         gaps = await self.messages.list_gaps(deleted, self.last.seq, until, sent)
         listed = {after: spans for after, last in gaps if (spans := sent(after[1], last[1]))}
-        # Read the oldest message only now, because a purge during the search also causes a gap.
+        # `Missing.extent` must list only the gaps between stored messages. If a reader purged the
+        # stream during the search, `listed` can include a gap that now precedes the oldest stored
+        # message. Read the oldest message after the search, so that `inner` excludes such a gap.
         oldest = None if readers_remove else await self.messages.next_link(1)
         inner = [spans for after, spans in listed.items() if oldest and after >= oldest.offset]
         return Missing(_describe([*listed.values()]), _describe(inner))
