@@ -17,9 +17,10 @@ helper uses into a dotted name that its caller can look up:
 - A call of a class becomes a name such as "Job.<+>". It is used to find the methods of an object
   that does not exist yet.
 
-An object that only a helper's local variable refers to has no name, and is not found. Neither is an
-element of a container, because its key is unknown. Examining every element would be unsafe: it
-could flush a file or check a connection that belongs to other work.
+The search cannot find an object that is referenced only by a helper's local variable, because the
+caller has no name for it. It also cannot find an element of a container, because the key is
+unknown. Examining every element would be unsafe: it could flush a file or check a connection that
+belongs to other work.
 """
 
 import ast
@@ -59,12 +60,12 @@ class Resources(NamedTuple):
     imports: set[PendingImport]
 
     def includes(self, other: Resources) -> bool:
-        """Return whether `other` has nothing that is missing here."""
+        """Return whether this object contains every output, connection and import of `other`."""
         has_names = other.outputs <= self.outputs and other.connections <= self.connections
         return has_names and other.imports <= self.imports
 
     def is_outdated(self) -> bool:
-        """Return whether the application has completed an import that may hide more resources."""
+        """Return whether a lazy import has completed since the search, so it must be repeated."""
         return any(map(PendingImport.is_complete, self.imports))
 
 
@@ -283,7 +284,8 @@ def used_by(nodes: Iterable[ast.AST], look_up: LookUp, module: object) -> Resour
         second_pass = _collect(scopes, search, value_of)
         for names, more in zip((outputs, connections), second_pass, strict=True):
             names.update(name for name in more if not _needs_instance(name, value_of))
-    # The search has not looked up a name that is only an argument, as in `print(x, file=log)`.
+    # Look up every name, so that value_of() records any lazy import. The search itself skips the
+    # names that are only arguments, such as `log` in `print(x, file=log)`.
     for name in outputs | connections:
         value_of(name.removesuffix(buffered_output.OPTIONAL))
     return Resources(outputs, connections, imports)
