@@ -23,6 +23,8 @@ import warnings
 from types import CellType, CoroutineType
 from typing import Any
 
+from mpqueue._pool.import_hooks import after_import
+
 _CANCELED = "<canceled>."
 _WARNINGS = (
     rf"coroutine (?!'{_CANCELED}).* was never awaited|.*: a batch was dropped without commit"
@@ -75,11 +77,8 @@ def install() -> None:
     # Also watch asyncio's logger. The job's handler can create event loops of its own, and those
     # report their errors only there.
     logging.getLogger("asyncio").addFilter(_on_log_record)
-    import asyncio  # The supervisor does not need this module, which is slow to import.
-
-    _register_tasks(asyncio.BaseEventLoop)
-    if uvloop := sys.modules.get("uvloop"):
-        _register_tasks(uvloop.Loop)
+    after_import("asyncio", lambda module: _register_tasks(module.BaseEventLoop))
+    after_import("uvloop", lambda module: _register_tasks(module.Loop))
 
 
 def allow_cancellation(task: Any, coroutine: object) -> None:

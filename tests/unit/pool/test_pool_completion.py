@@ -429,3 +429,35 @@ def test_an_initializer_that_yields_is_refused(rig: Rig, initializer: Any) -> No
 @pytest.mark.parametrize(("length", "marker"), [(300, ""), (301, "...")])
 def test_a_shortened_error_message_ends_with_an_ellipsis(length: int, marker: str) -> None:
     assert _summarize(ValueError("x" * length)) == f"ValueError: {'x' * 300}{marker}"
+
+
+@pytest.mark.parametrize("library", ["asyncio", "uvloop"])
+def test_a_kept_task_is_checked_if_the_job_imports_its_event_loop(rig: Rig, library: str) -> None:
+    (rig.directory / "jobs.py").write_text(f"""
+import sys
+
+class Tracer:  # Like the finders of instrumentation libraries, it delegates to all others.
+    def find_spec(*args):
+        specs = (each.find_spec(*args) for each in sys.meta_path if each is not Tracer)
+        return next(filter(None, specs), None)
+
+sys.meta_path.insert(0, Tracer)
+
+async def fail():
+    raise KeyError("broken")
+
+async def main():
+    import asyncio
+    global kept
+    await asyncio.wait([kept := asyncio.create_task(fail())])
+
+def run(_):
+    assert "{library}" not in sys.modules, "the worker must not spend its startup on this import"
+    import {library}
+    assert type({library}.__loader__) is type(__loader__)
+    {library}.run(main())
+""")
+    rig.put("job")
+    work = f"{sys.executable} -m mpqueue work spool jobs:run -j1 --until-empty --max-attempts 1"
+    subprocess.run(work.split(), cwd=rig.directory, check=False)
+    assert "KeyError" in rig.dead()[0].last_failure
