@@ -4,7 +4,9 @@ import asyncio
 import gc
 import sqlite3
 import threading
-from contextlib import closing
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +14,7 @@ import pytest
 
 import forked
 import mpqueue
+from databases import Backend
 from pool_rig import Rig
 from pool_rig import rig as rig
 
@@ -121,24 +124,13 @@ def test_a_job_need_not_commit_if_nothing_would_be_lost(rig: Rig, table: Table, 
     assert rig.run(handle, start_method="fork", max_attempts=1).done == 1
 
 
-@pytest.mark.parametrize("how", ["function", "driver", "thread"])
-def test_a_failure_does_not_roll_back_the_changes_of_an_acked_job(
-    rig: Rig, table: Table, how: str
-) -> None:
-    import sqlalchemy as sa
-
+def test_a_failure_does_not_roll_back_the_changes_of_an_acked_job(rig: Rig, table: Table) -> None:
     shared = table.new_session()
 
     def handle(number: int) -> None:
-        insert = "INSERT INTO rows (number) VALUES (0)"
-        if number == 0 and how == "function":
-            driver = shared.connection().connection
-            driver.create_function("save", 0, lambda: driver.execute(insert).rowcount)
-            shared.scalar(sa.text("SELECT save()"))
-        elif number == 0 and how == "driver":
-            shared.connection().connection.execute(insert)
-        elif number == 0:
-            (thread := threading.Thread(target=shared.execute, args=[sa.text(insert)])).start()
+        if number == 0:
+            insert = table.insert.values(number=0)
+            (thread := threading.Thread(target=shared.execute, args=[insert])).start()
             thread.join()
         elif number == 1:
             shared.query(table.row).filter_by(number=-1).delete()
@@ -232,3 +224,150 @@ def test_changes_that_no_job_can_commit_fail_no_job(rig: Rig, table: Table, owne
     rig.q.put_many(range(2))
     summary = rig.run(handle, processes=1, start_method="fork", initializer=start, max_attempts=1)
     assert (summary.done, summary.failed) == (2, 0)
+
+
+@pytest.mark.parametrize("flush", [False, True])
+@pytest.mark.parametrize("how", ["submit", "nested", "run_in_executor", "to_thread"])
+def test_the_executor_calls_of_a_job_are_part_of_it(
+    rig: Rig, table: Table, how: str, flush: bool
+) -> None:
+    shared, executor = table.new_session(), ThreadPoolExecutor(2)
+
+    def work(number: int) -> None:
+        shared.add(table.row(number=number))
+        if flush:
+            shared.flush()
+        if number in (0, 2):
+            raise mpqueue.Reject("invalid")
+        if number != 4:
+            shared.commit()
+
+    def submit(number: int) -> None:
+        executor.submit(work, number).result()
+
+    async def run_in_executor(number: int) -> None:
+        await asyncio.get_running_loop().run_in_executor(None, work, number)
+
+    handlers = {
+        "submit": submit,
+        "nested": lambda number: executor.submit(submit, number).result(),
+        "run_in_executor": run_in_executor,
+        "to_thread": lambda number: asyncio.to_thread(work, number),
+    }
+    rig.q.put_many(range(6))
+    summary = rig.run(handlers[how], processes=1, start_method="fork", max_attempts=1)
+    assert (summary.done, table.numbers()) == (3, [1, 3, 5])
+
+
+@pytest.mark.parametrize("how", ["add", "execute", "driver"])
+def test_a_background_executor_can_commit_its_own_session_later(
+    rig: Rig, table: Table, how: str
+) -> None:
+    own, executor, written = table.new_session(), ThreadPoolExecutor(1), threading.Semaphore(0)
+
+    def record(number: int) -> None:
+        if how == "add":
+            own.add(table.row(number=number))
+        elif how == "execute":
+            own.execute(table.insert.values(number=number))
+        else:
+            own.connection().connection.execute("INSERT INTO rows (number) VALUES (?)", [number])
+        if number == 2:
+            own.commit()
+
+    def handle(number: int) -> None:
+        executor.submit(record, number)
+        executor.submit(written.release)
+        written.acquire()
+        if number == 1:
+            raise mpqueue.Reject("invalid")
+
+    rig.q.put_many(range(3))
+    summary = rig.run(handle, processes=1, start_method="fork", max_attempts=1)
+    assert (summary.done, table.numbers()) == (2, [0, 1, 2])
+
+
+def run_writes(rig: Rig, shared: Any, write: Callable[[int], object]) -> int:
+    """Run jobs of which only 1, 3 and 5 commit, and return the number of acked jobs.
+
+    Job 0 and job 4 return without a commit, job 2 fails, and job 6 only reads.
+    """
+    import sqlalchemy as sa
+
+    def handle(number: int) -> None:
+        if number != 6:
+            write(number)
+        if number == 2:
+            raise mpqueue.Reject("invalid")
+        if number % 2:
+            shared.commit()
+        shared.scalar(sa.text("SELECT 1"))  # The next job continues this transaction.
+
+    rig.q.put_many(range(7))
+    return rig.run(handle, processes=1, start_method="fork", max_attempts=1).done
+
+
+@pytest.mark.parametrize("how", ["cursor", "function", "with"])
+def test_every_kind_of_sqlite_write_must_be_committed(rig: Rig, table: Table, how: str) -> None:
+    import sqlalchemy as sa
+
+    shared = table.new_session()
+
+    def write(number: int) -> None:
+        driver, insert = (
+            shared.connection().connection,
+            f"INSERT INTO rows (number) SELECT {number}",
+        )
+        if how == "cursor":
+            driver.cursor().execute(insert)
+        elif how == "function":
+            driver.create_function(f"save{number}", 0, lambda: driver.execute(insert).rowcount)
+            shared.scalar(sa.text(f"SELECT save{number}()"))
+        else:
+            shared.execute(sa.text("BEGIN"))  # sqlite3 does not begin a transaction for WITH.
+            shared.execute(sa.text(f"WITH unused AS (SELECT 1) {insert}"))
+
+    assert (run_writes(rig, shared, write), table.numbers()) == (4, [1, 3, 5])
+
+
+@pytest.mark.parametrize("how", ["copy", "cursor", "with"])
+def test_every_kind_of_postgres_write_must_be_committed(
+    rig: Rig, postgres: Backend, how: str
+) -> None:
+    import sqlalchemy as sa
+    from sqlalchemy import orm
+
+    engine = sa.create_engine("postgresql+psycopg://", creator=postgres.connect)
+    shared = orm.Session(engine)
+
+    def copy(number: int) -> None:
+        with shared.connection().connection.cursor().copy("COPY effects FROM STDIN") as rows:
+            rows.write_row([number])
+
+    insert = "INSERT INTO effects SELECT {}".format
+    writes = {
+        "copy": copy,
+        "cursor": lambda number: shared.connection().connection.cursor().execute(insert(number)),
+        "with": lambda number: shared.execute(sa.text(f"WITH x AS (SELECT 1) {insert(number)}")),
+    }
+    assert (run_writes(rig, shared, writes[how]), postgres.effects()) == (4, [1, 3, 5])
+
+
+def test_with_insert_is_a_write_for_a_driver_that_cannot_be_queried(rig: Rig, table: Table) -> None:
+    import sqlalchemy as sa
+    from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+
+    shared = AsyncSession(create_async_engine(f"sqlite+aiosqlite:///{table.path}"))
+
+    async def handle(number: int) -> None:
+        insert = f"WITH x AS (SELECT {number}) INSERT INTO rows (number) SELECT * FROM x"
+        with suppress(sa.exc.OperationalError):  # The previous job's transaction may be open.
+            await shared.execute(sa.text("BEGIN"))
+        await shared.execute(sa.text(insert))
+        if number == 0:
+            raise mpqueue.Reject("invalid")
+        await shared.commit()
+
+    rig.q.put_many(range(2))
+    summary = rig.run(handle, processes=1, start_method="fork", max_attempts=1)
+    assert (summary.done, table.numbers()) == (1, [1])
