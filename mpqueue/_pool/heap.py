@@ -5,6 +5,7 @@ The search finds only objects that the garbage collector tracks and that gc.free
 
 import gc
 import sysconfig
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -34,16 +35,43 @@ class NewObjects:
 
     def __init__(self) -> None:
         self._collections: list[int] = []
+        # gc.freeze() empties the young generations without a collection. It then removes this
+        # object from them too.
+        self._marker: list[None] = []
 
     def take(self) -> list[Any]:
         """Return every object that was created since the last call, and possibly older ones."""
         previous, self._collections = self._collections, _count_collections()
+        marker, self._marker = self._marker, []
         if is_generational():
             # List generation 0 first, because a collection can move its objects to generation 1.
             young = gc.get_objects(0) + gc.get_objects(1)
-            if _count_collections() == previous:
+            if _count_collections() == previous and id(marker) in map(id, young):
                 return young
         return gc.get_objects()
+
+
+class RepeatedSearch:
+    """Finds the instances of certain classes repeatedly, and visits old objects only if necessary.
+
+    A search changes the reference count of each object that it visits. After a fork, the kernel
+    must copy every page that is modified in this way.
+    """
+
+    def __init__(self, wanted: Callable[[type], bool]) -> None:
+        self._wanted, self._new_objects = wanted, NewObjects()
+        self._found: list[weakref.ref[Any]] = []
+
+    def find(self) -> list[Any]:
+        """Return all objects for whose class `wanted` returns true."""
+        known = [each for reference in self._found if (each := reference()) is not None]
+        new = find_instances(self._wanted, self._new_objects.take())
+        found = list({id(each): each for each in known + new}.values())
+        try:
+            self._found = list(map(weakref.ref, found))
+        except TypeError:  # An object does not support weak references, so search all next time.
+            self._found, self._new_objects = [], NewObjects()
+        return found
 
 
 def is_generational() -> bool:

@@ -30,7 +30,7 @@ from typing import Any, TypeGuard
 from mpqueue._native import has_value
 from mpqueue._pool import compressed, stray_errors
 from mpqueue._pool.deleted_files import DeletionCheck
-from mpqueue._pool.heap import NewObjects, find_instances
+from mpqueue._pool.heap import NewObjects, RepeatedSearch, find_instances
 from mpqueue._util import linux, readiness
 from mpqueue.exceptions import Reject
 
@@ -501,7 +501,12 @@ def _write_stream(file: Any, data: Any) -> Any:
     return written
 
 
-def before_fork() -> tuple[Files, list[Any]]:
+def file_search() -> RepeatedSearch:
+    """Return a search for file objects, which a supervisor passes to each before_fork() call."""
+    return RepeatedSearch(lambda kind: issubclass(kind, _FILE) or _is_stateful(kind))
+
+
+def before_fork(files: RepeatedSearch) -> tuple[Files, list[Any]]:
     """Flush the supervisor's buffered output files, so that a worker inherits empty buffers.
 
     Return two lists. The first has the files that were flushed successfully. The second has the
@@ -516,7 +521,7 @@ def before_fork() -> tuple[Files, list[Any]]:
     with contextlib.suppress(OSError):
         linux.flush_c_stdout()
     flushed, shared = [], []
-    for file in find_instances(lambda kind: issubclass(kind, _FILE) or _is_stateful(kind)):
+    for file in files.find():
         with contextlib.suppress(Exception):  # The object may be closed, detached or incomplete.
             if _is_stateful(type(_layers(file)[-1])):
                 shared.append(file)

@@ -30,6 +30,7 @@ from mpqueue._pool.channel import BATCH_MAX, Report
 from mpqueue._pool.deliveries import describe
 from mpqueue._pool.handler import Application
 from mpqueue._pool.monitor import Monitor
+from mpqueue._pool.output import file_search
 from mpqueue._pool.policy import Policy
 from mpqueue._pool.shutdown import Shutdown
 from mpqueue._pool.supervisor import PollTarget, Supervisor
@@ -94,6 +95,7 @@ class Scheduler(Supervisor):
         # The workers that have sent a report or exited since the last collect().
         self._active: dict[Worker, None] = {}
         self._batch_size = 1
+        self._files = file_search()
         # For each path, the number of workers that opened it with mode "w" during startup.
         self._truncations: dict[str, int] = {}
         self._reaper: ProcessReaper | None = None
@@ -342,7 +344,9 @@ class Scheduler(Supervisor):
     def _start_worker(self, slot: Slot) -> None:
         options, captures = self._options, self.output.captures
         try:
-            worker = Worker(slot, options.context, self._application, options.max_tasks, captures)
+            worker = Worker(
+                slot, options.context, self._application, options.max_tasks, captures, self._files
+            )
             self._workers.append(worker)
             if self._reaper:
                 self._reaper.register(worker.pid, worker.start_time)

@@ -22,6 +22,7 @@ from mpqueue._native import pidfd_open
 from mpqueue._pool import fork_signals, handler, output
 from mpqueue._pool.capture import Capture, JobOutput
 from mpqueue._pool.channel import END, JOB, QUIT, Channel, ViaFile
+from mpqueue._pool.heap import RepeatedSearch
 from mpqueue._pool.supervisor import Child
 from mpqueue._util import linux
 from mpqueue._util.paths import working_directory
@@ -112,10 +113,12 @@ class Worker(Child):
         application: handler.Application,
         tasks: float,
         capture: bool,
+        files: RepeatedSearch,
     ) -> None:
         """Start a worker that the pool replaces after `tasks` jobs.
 
-        If `capture` is true, the supervisor collects the worker's stdout.
+        If `capture` is true, the supervisor collects the worker's stdout. `files` finds the files
+        that a forked worker inherits.
         """
         self.slot = slot
         self.channel = Channel()
@@ -130,7 +133,7 @@ class Worker(Child):
             method = context.get_start_method()
             if method != "fork":
                 _check_working_directory()
-            inherited, shared = output.before_fork() if method == "fork" else ([], [])
+            inherited, shared = output.before_fork(files) if method == "fork" else ([], [])
             passed = application if method == "fork" else ViaFile(end.batch, application)
             arguments = (passed, end, method, inherited, shared)
             self._process = context.Process(target=handler.main, args=arguments)

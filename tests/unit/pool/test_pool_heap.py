@@ -3,6 +3,8 @@
 import gc
 import gzip
 import io
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -78,3 +80,44 @@ def test_a_garbage_collection_does_not_hide_a_new_wrapper(
         options = {"processes": 1, "start_method": "fork", "max_attempts": 1}
         mpqueue.WorkerPool(q, handle, **options).run(until_empty=True)
         assert [letter.body for letter in q.dead] == [b"gzip"]
+
+
+@pytest.mark.skipif(not is_generational(), reason="the garbage collector is not generational")
+def test_the_supervisor_searches_the_whole_heap_only_for_its_first_fork(
+    spool: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    generations = []
+
+    def get_objects(generation: int | None = None, real: Any = gc.get_objects) -> list[Any]:
+        generations.append(generation)
+        return real(generation)
+
+    monkeypatch.setattr(gc, "get_objects", get_objects)
+    with mpqueue.Queue(spool) as q:
+        q.put_many([b"job"] * 3)
+        options = {"processes": 1, "start_method": "fork", "max_tasks_per_worker": 1}
+        gc.disable()  # A collection of an older generation makes another full search necessary.
+        try:
+            assert mpqueue.WorkerPool(q, len, **options).run(until_empty=True).done == 3
+        finally:
+            gc.enable()
+    assert generations.count(None) == 1
+
+
+@pytest.mark.extended
+def test_old_and_new_files_are_flushed_before_every_fork(tmp_path: Path) -> None:
+    # Use a new interpreter, because conftest.py disables gc.unfreeze().
+    program = """
+import gc, os
+from mpqueue._pool import output
+
+search, files = output.file_search(), []
+for event in (int, gc.collect, int, gc.freeze, int):
+    files.append(open(str(len(files)), "w"))
+    for file in files:
+        file.write("x")
+    event()
+    output.before_fork(search)
+    assert [os.path.getsize(file.name) for file in files] == list(range(len(files), 0, -1)), event
+"""
+    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
