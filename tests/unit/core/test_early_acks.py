@@ -1,12 +1,15 @@
 """An unfinished batch loop, a missing `await` and a duplicate retry raise and lose no items."""
 
 import asyncio
+import builtins
 import gc
 import sqlite3
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any
 from unittest import mock
 
@@ -259,7 +262,11 @@ def test_an_ordinary_duplicate_of_an_item_in_flight_succeeds(q: Any, tmp_path: P
     assert len(q) == 0
 
 
-def test_an_inbox_refuses_a_copy_that_it_would_discard(q: Any, tmp_path: Path) -> None:
+@pytest.mark.parametrize("kind", ["dict", "mappingproxy", "frozendict"])
+def test_an_inbox_refuses_a_copy_that_it_would_discard(q: Any, tmp_path: Path, kind: str) -> None:
+    if kind == "frozendict" and sys.version_info < (3, 15):
+        pytest.skip("requires Python 3.15")
+    mapping = getattr(builtins, kind, MappingProxyType)
     q.put(b"job", headers=pipeline._with_identity("order", b"job", {}))
     with (
         closing(sqlite3.connect(tmp_path / "app.db")) as connection,
@@ -271,7 +278,7 @@ def test_an_inbox_refuses_a_copy_that_it_would_discard(q: Any, tmp_path: Path) -
         with inbox.once(item):
             for destination in (q, retry):
                 with pytest.raises(ValueError, match="once-id"):
-                    destination.put(item.body, headers=item.headers, delay=1)
+                    destination.put(item.body, headers=mapping(item.headers), delay=1)
             pipeline.put(item, retry, item.body, part="retry")
             assert len(retry) == 1
             q.put(item.body, headers={**item.headers, "stage": "ship"})

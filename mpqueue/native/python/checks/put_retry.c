@@ -28,6 +28,7 @@
 #include "python/checks/put_retry.h"
 
 #include "python/support/error.h"
+#include "python/support/headers.h"
 #include "python/support/state.h"
 #include "python/handle/handle.h"
 
@@ -225,12 +226,19 @@ int retry_duplicate_check(const struct handle *handle, uint64_t seq, bool delaye
     return result;
 }
 
-int retry_headers_refuse(PyObject *queue, PyObject *body, PyObject *headers)
+int retry_headers_refuse(PyObject *queue, PyObject *body, const uint8_t *ext, size_t ext_length)
 {
-    if (!PyDict_Check(headers) || !PyDict_GetItemString(headers, "once-id"))
+    /* Examine the encoded headers, because the caller may have passed any kind of mapping. A match
+     * in another name or in a value is harmless, because check_put() looks up the exact name. */
+    static const char name[] = "once-id";
+    if (!ext || !memmem(ext, ext_length, name, sizeof name - 1))
         return 0;
+    PyObject *headers = headers_decode(ext, ext_length);
+    if (!headers)
+        return -1;
     PyObject *result =
         function_call("mpqueue._core.retries", "check_put", "(OOO)", queue, body, headers);
+    Py_DECREF(headers);
     Py_XDECREF(result);
     return result ? 0 : -1;
 }

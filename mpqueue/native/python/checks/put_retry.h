@@ -23,10 +23,10 @@ int retry_key_refuse(struct handle *handle, PyObject *key, PyObject *stored);
  * logs a warning instead (see put_retry.c). `delayed` is true if the put had a delay. `others_put`
  * is true if the put was part of a larger batch, and affects only the error message. */
 int retry_duplicate_check(const struct handle *handle, uint64_t seq, bool delayed, bool others_put);
-/* Raises ValueError and returns -1 if `headers` copies the `once-id` header of an item that the
- * caller is processing through an inbox (see mpqueue.inbox). An inbox identifies items by that
- * header, so it would discard the new item as a duplicate. */
-int retry_headers_refuse(PyObject *queue, PyObject *body, PyObject *headers);
+/* Raises ValueError and returns -1 if the headers that are encoded in `ext` copy the `once-id`
+ * header of an item that the caller is processing through an inbox (see mpqueue.inbox). An inbox
+ * identifies items by that header, so it would discard the new item as a duplicate. */
+int retry_headers_refuse(PyObject *queue, PyObject *body, const uint8_t *ext, size_t ext_length);
 /* Call this when the application reads an item or, with `entering`, enters its `with` block. If the
  * item has a deduplication key, records that the calling thread or task is processing it, so that
  * retry_duplicate_check() can recognize a put that retries the item. A read inside the item's

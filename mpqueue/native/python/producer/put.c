@@ -202,7 +202,7 @@ static PyObject *object_put(struct queue_object *self, PyObject *object, uint64_
         const bool keyed = key && key != Py_None;
         if ((!headers || headers == Py_None ||
              (headers_encode(headers, &ext, &in.ext_length) == 0 &&
-              retry_headers_refuse((PyObject *)self, object, headers) == 0)) &&
+              retry_headers_refuse((PyObject *)self, object, ext, in.ext_length) == 0)) &&
             (!keyed || dedup_key_append(self->handle, key, &ext, &in.ext_length) == 0) &&
             delay_append(delay, &ext, &in) == 0) {
             in.ext = ext;
