@@ -94,7 +94,7 @@ class Backend(BaseTaskBackend):
         """
         self.validate_task(task)
         if (found := discovery.find(task.module_path)) and found.func is not task.func:
-            discovery.discover()  # The module may have been reloaded.
+            discovery.discover(task.module_path)  # The module may have been reloaded.
             found = discovery.find(task.module_path)
         if found is None or found.func is not task.func:
             raise InvalidTask(

@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import sys
 import textwrap
 from pathlib import Path
 from typing import Any
@@ -180,6 +181,18 @@ def test_an_item_can_select_only_a_task(site: Site) -> None:
     assert [attempts for attempts, _ in letters] == [1] * 4 + [2] * 4
     assert all("not a Django task" in reason for _, reason in letters[1:4])
     assert all("is not in the tasks module" in reason for _, reason in letters[4:])
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="requires Python 3.15")
+@pytest.mark.parametrize("alias", ["", "as renamed"])
+def test_a_task_can_be_imported_lazily_into_a_tasks_module(site: Site, alias: str) -> None:
+    site.write("probe/unused.py", "print('[\"imported\"]')")
+    site.write("probe/jobs.py", "from django.tasks import task\n@task\ndef late(): print('[1]')")
+    with (site.directory / "shop/tasks.py").open("a") as file:
+        file.write(f"lazy import missing\nlazy from probe.jobs import late {alias}\n")
+        file.write("lazy from probe.unused import other\n")
+    assert site.python("from probe.jobs import late; late.enqueue()") == []
+    assert site.work() == [[1]]
 
 
 def test_a_task_is_refused_if_the_worker_would_run_another_function(site: Site) -> None:
