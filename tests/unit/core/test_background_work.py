@@ -6,6 +6,7 @@ import runpy
 import sys
 import textwrap
 import weakref
+from concurrent import interpreters
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -123,6 +124,23 @@ def test_a_block_is_refused_only_if_it_does_nothing_but_start_work(tmp_path, kin
                 consumer.reserve().ack()
             else:
                 assert (error, len(calls), len(q)) == (None, 1, 0), block
+
+
+def test_a_block_that_only_calls_another_interpreter_in_a_thread_is_refused(open_queue: OpenQueue):
+    q = open_queue()
+    q.put(b"1")
+    with contextlib.closing(interpreters.create()) as interpreter, q.consumer() as consumer:
+
+        def start(item: mpqueue.Item[bytes]) -> None:
+            with item:
+                interpreter.call_in_thread(len, item.value)
+
+        with pytest.raises(mpqueue.UnsettledItem, match="call_in_thread"):
+            start(consumer.reserve())
+        assert len(q) == 1
+        with consumer.reserve() as item:
+            interpreter.call_in_thread(len, item.value).join()
+        assert len(q) == 0
 
 
 @pytest.mark.parametrize("source", [None, b"not ) Python", b"\xff\0"])
