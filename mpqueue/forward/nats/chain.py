@@ -2,9 +2,9 @@
 
 Each message carries the offset of its predecessor in the `Mpq-After` header, which links the
 messages into a chain. A message whose predecessor is missing reveals a gap. The sink offset is that
-of the last message before the first gap. The messages after a gap are resent, and the server drops
-those that it already has, within its `duplicate_window`. A nearly full stream can reject one
-message and accept a later one, so batches shrink to a single message as the stream fills up.
+of the last message before the first gap. The items after a gap are resent, except those that
+the subject still has (see `nats.inventory`). A nearly full stream can reject one message and accept
+a later one, so batches shrink to a single message as the stream fills up.
 
 Retention limits and readers also break the chain when they remove messages, although nothing is
 lost. To keep such breaks from being mistaken for gaps, the first and last messages of a batch carry
@@ -45,6 +45,7 @@ class Link(NamedTuple):
     contiguous: bool = False  # Whether a header states that all earlier messages were stored.
     after_seq: int = 0  # A lower bound for the predecessor's stream sequence number.
     time: str = ""  # When the server stored the message. A republished copy has another time.
+    message_id: str = ""
 
     def corrected(self, sent: Sent) -> Link:
         """Return this link with `after` set to the last item that was sent before this message.

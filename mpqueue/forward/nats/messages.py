@@ -142,18 +142,21 @@ class Messages:
     async def offsets_at(self, seqs: Iterable[int]) -> dict[int, Offset]:
         """Map each of the stream sequence numbers `seqs` to the offset of the item stored there.
 
-        A number is omitted if the subject has no message with that number. Skipping a range of
-        removed messages takes only one request.
+        A number is omitted if the subject has no message with that number.
         """
-        next_link, following, found = self.scan(), 0, {}
-        for seq in sorted(seqs):
-            # `following` is the stream sequence number of the message that was read last.
-            if following < seq:
-                if not (link := await next_link(seq)):
-                    break
-                following, offset = link.seq, link.offset
-            if 0 < seq == following:
-                found[seq] = offset
+        return {link.seq: link.offset for link in await self.links_at(seqs)}
+
+    async def links_at(self, seqs: Iterable[int]) -> list[Link]:
+        """Return the subject's messages that have one of the stream sequence numbers `seqs`.
+
+        Skipping a range of removed messages takes only one request.
+        """
+        next_link, link, found = self.scan(), None, []
+        for seq in sorted(filter(None, seqs)):
+            if (not link or link.seq < seq) and not (link := await next_link(seq)):
+                break
+            if link.seq == seq:
+                found.append(link)
         return found
 
     async def locate(self, ids: Sequence[str], first: int, last: int) -> dict[str, int]:
@@ -387,9 +390,12 @@ class Messages:
             message = await self.last()
         if self.own_offset(message) != record.offset:
             return False
-        ids = message.headers["Nats-Msg-Id"], self.id_of(record, 0)
-        stored, own = (each.split(":")[3:] for each in ids)
-        return bool(stored) and int(stored[0], 16) ^ int(own[0], 16) > _SALT_MAX
+        return self.is_same_item(message.headers["Nats-Msg-Id"], record) is False
+
+    def is_same_item(self, message_id: str, record: Record) -> bool | None:
+        """Return whether the hash in a message id is that of `record`, or None if it has none."""
+        stored, own = (each.split(":")[3:] for each in (message_id, self.id_of(record, 0)))
+        return int(stored[0], 16) ^ int(own[0], 16) <= _SALT_MAX if stored else None
 
     def id_of(self, record: Record, salt: int) -> str:
         """Return a message id for a record. Each value of `salt` gives a different id."""
@@ -429,8 +435,8 @@ class Messages:
             return None
         headers, time = _headers(raw), raw.get("time", UNKNOWN_TIME)
         offset, (epoch, seq, *bound) = self._offset(headers), map(int, headers[AFTER].split(":"))
-        after_seq = bound[0] if bound else 0
-        return Link((epoch, seq), offset, raw["seq"], CONTIGUOUS in headers, after_seq, time)
+        details = CONTIGUOUS in headers, bound[0] if bound else 0, time, headers["Nats-Msg-Id"]
+        return Link((epoch, seq), offset, raw["seq"], *details)
 
 
 async def _read_corrected(sent: Sent, next_link: NextLink, seq: int) -> Link | None:

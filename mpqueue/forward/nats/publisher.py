@@ -40,6 +40,7 @@ from mpqueue._model.offset import Offset
 from mpqueue.forward.nats import fast_batch
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT
 from mpqueue.forward.nats.errors import INVALID_ROLLUP, NO_RESPONDER, count_accepted
+from mpqueue.forward.nats.inventory import Inventory
 from mpqueue.forward.nats.messages import AFTER, CONTIGUOUS, HEADERS, Messages
 from mpqueue.forward.nats.receipt import Receipt, hash_offset
 from mpqueue.forward.nats.timeout import unless_stalled
@@ -119,6 +120,7 @@ class Publisher:
     def __init__(self, messages: Messages, check: Callable[[], Awaitable[object]]) -> None:
         self._client, self._stream = messages.client, messages.stream
         self._subject, self._messages, self._check = messages.subject, messages, check
+        self.inventory = Inventory(messages)
         # The stream's message counters, as of the last call of `configure()`.
         self.totals = fast_batch.Totals()
         self._clustered = self._fast = False
@@ -193,13 +195,13 @@ class Publisher:
         return self._fast and len(batch) > 1
 
     async def send_fast(
-        self, batch: Sequence[Record], after: list[str], timeout_s: float, resent: bool, tried: bool
+        self, batch: Sequence[Record], after: list[str], timeout_s: float, tried: bool
     ) -> list[Any]:
         """Send a fast batch, and return a response for each leading record that was stored.
 
-        `after` has the `Mpq-After` header of each record. `resent` is true if the stream has stored
-        the records before, and `tried` is true if an earlier write may have sent them. If the
-        result is empty, the caller must send the first record again with `send()`.
+        `after` has the `Mpq-After` header of each record. `tried` is true if an earlier write may
+        have sent the records. If the result is empty, the caller must send the first record again
+        with `send()`.
         """
 
         async def recall(ids: Sequence[str]) -> list[int]:
@@ -208,9 +210,9 @@ class Publisher:
 
         before = self.totals
         self._first_batch_after = min(self._first_batch_after, before.last_seq)
-        salts, acks = dict.fromkeys(range(len(batch)), 0), dict[int, Any]()
-        if self._saw_duplicate or ((resent or tried) and before.removed):
-            salts, acks = await self._await(self._choose_ids(batch, resent), timeout_s)
+        salts, acks = await self._split(batch)
+        if self._saw_duplicate or (tried and before.removed):
+            salts, acks = await self._await(self._choose_ids(batch, salts, acks), timeout_s)
         self._saw_duplicate, grow = False, len(salts) + len(acks) == len(batch)
         if acks:  # The lower bounds in `after` assume that every record becomes a new message.
             after = [f"{each.rpartition(':')[0]}:0" for each in after]
@@ -229,28 +231,31 @@ class Publisher:
         self._resize(grow)
         return list(takewhile(bool, map(acks.get, range(len(batch)))))
 
-    async def _choose_ids(
-        self, batch: Sequence[Record], resent: bool
-    ) -> tuple[dict[int, int], dict[int, Any]]:
-        """Find out which records are already stored, and choose unused message ids for the rest.
+    async def _split(self, batch: Sequence[Record]) -> tuple[dict[int, int], dict[int, Any]]:
+        """Separate the records to send from those that the subject already has.
 
         Return two dicts whose keys are indexes in `batch`. The first contains, in order, the salt
         of each record to send. The salt selects the record's id; see `Messages.id_of()`. The second
         contains a response for each record that is already stored.
+        """
+        stored = await self.inventory.find(batch)
+        salts = {number: 0 for number in range(len(batch)) if number not in stored}
+        return salts, {number: {"seq": seq, "duplicate": True} for number, seq in stored.items()}
+
+    async def _choose_ids(
+        self, batch: Sequence[Record], salts: dict[int, int], acks: dict[int, Any]
+    ) -> tuple[dict[int, int], dict[int, Any]]:
+        """Update and return the result of `_split()`, so that each record gets an unused id.
+
+        If the server remembers an id whose message still exists, the record moves to `acks`.
 
         Together, the dicts cover a prefix of `batch`. The prefix ends before the first record for
         which the server's answer is inconclusive, or which this connection has stored and a reader
         has since removed. `_send_ordinary()` handles those cases.
-
-        If `resent` is true, an unknown id does not prove that the record is absent. An earlier
-        resend may have stored the record under the next salt, and the server may since have
-        forgotten the original id, at a restart or at the end of its `duplicate_window`. This method
-        therefore also asks about the id with the next salt.
         """
-        salts, acks = dict.fromkeys(range(len(batch)), 0), dict[int, Any]()
-        pending, salt = list(salts), 0
+        pending = list(salts)
         while pending:
-            seqs = await self._recall([self._messages.id_of(batch[n], salt) for n in pending])
+            seqs = await self._recall([self._messages.id_of(batch[n], salts[n]) for n in pending])
             offsets = await self._messages.offsets_at(filter(None, seqs))
             answers, pending = zip(pending, seqs, strict=True), []
             for number, seq in answers:
@@ -261,11 +266,9 @@ class Publisher:
                     salts = {n: each for n, each in salts.items() if n < number}
                     acks = {n: ack for n, ack in acks.items() if n < number}
                     break
-                elif seq or (resent and salts[number] == salt):
-                    if seq and salts[number] == salt:
-                        salts[number] += 1
+                elif seq:
+                    salts[number] += 1
                     pending.append(number)
-            salt += 1
         return salts, acks
 
     async def _await_replication(self, timeout_s: float) -> None:
@@ -303,10 +306,10 @@ class Publisher:
         """
         self._may_be_rejected = False
         self._resize(grow=True)
-        salts, acks = dict.fromkeys(range(len(batch)), 0), dict[int, Any]()
+        salts, acks = await self._split(batch)
         may_be_remembered = resent and self.totals.removed
         if may_be_remembered and self._can_recall:
-            salts, acks = await self._await(self._choose_ids(batch, resent), timeout_s)
+            salts, acks = await self._await(self._choose_ids(batch, salts, acks), timeout_s)
             salts = salts if salts or acks else {0: 0}
         serial = self._serial or (may_be_remembered and not self._can_recall)
         send = self._send_serially if serial else self._send_ordinary

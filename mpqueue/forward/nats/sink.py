@@ -325,8 +325,9 @@ class NatsSubject(BaseSink):
         messages. The stream's counters show this fault only until the next publish by any client.
         Each connection therefore reads back the first message that it sends.
         """
-        seqs = [ack["seq"] for ack in acks]
-        first, count, seq = self._state.first_seq, self._publisher.totals.in_subject, min(seqs)
+        seqs = [ack["seq"] for ack in acks if not ack.get("duplicate")]  # Duplicates were read.
+        seq = min(ack["seq"] for ack in acks)
+        first, count = self._state.first_seq, self._publisher.totals.in_subject
         # If an earlier fast batch stored one of the messages, readers may have removed it since.
         # `seq` can then be below the stream's first sequence number without any fault.
         if any("from_batch" in ack for ack in acks):
@@ -409,12 +410,14 @@ class NatsSubject(BaseSink):
         for warning in list_warnings(seen, self._stream, has_gaps=bool(gaps)):
             self._warn_once(warning)
         reached = max(seen.confirmed, found or NO_OFFSET, self._repair_until)
-        item = max(reached, self._messages.own_offset(last) or NO_OFFSET)[1]
+        newest = self._messages.own_offset(last) or NO_OFFSET
+        item = (until := max(reached, newest))[1]
         self._end_check(baseline._replace(replicas=replicas, anchor=anchor, last_item=item), gaps)
-        if not gaps:
-            return found, receipt
-        first_gap = min((found or NO_OFFSET, Receipt.unpack(receipt).seq), *gaps)
-        return self._begin_repair(first_gap, until=max(reached, self._messages.offset(last)))
+        offset, seq = resume = min([(found or NO_OFFSET, Receipt.unpack(receipt).seq), *gaps])
+        if gaps or newest > offset:
+            # After an earlier resend, the messages of later items can be anywhere in the subject.
+            self._publisher.inventory.expect(1 if saved.repaired or self.receipt < 0 else seq + 1)
+        return self._begin_repair(resume, until) if gaps else (found, receipt)
 
     async def _refresh_settings(self) -> str:
         """Check the stream's settings. Return its restore marker's creation time, or "" if none."""
@@ -765,6 +768,7 @@ class NatsSubject(BaseSink):
         # Check before every batch, because a backup can be restored while this connection is open.
         if self._confirmed and self.receipt and not await self._confirmed_is_intact():
             raise SinkChanged("the sink no longer ends with the last item it confirmed")
+        self._scanning = self._publisher.inventory.must_read
         # Send the last record separately, with a header stating that all earlier ones are stored.
         accepted = await self._send(batch[:-1] or batch)
         if accepted == len(batch) - 1:
@@ -780,8 +784,8 @@ class NatsSubject(BaseSink):
             acks = await self._publisher.send(batch, after, self.write_timeout, resent)
             await self._check_nothing_discarded(acks)
         else:
-            tried = batch[0].offset[1] <= self._source.sent_until
-            acks = await self._publisher.send_fast(batch, after, self.write_timeout, resent, tried)
+            tried = resent or batch[0].offset[1] <= self._source.sent_until
+            acks = await self._publisher.send_fast(batch, after, self.write_timeout, tried)
             if not acks:
                 return await self._send(batch[:1])
         fresh = sum(not ack.get("duplicate") for ack in acks)

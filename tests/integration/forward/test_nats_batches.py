@@ -419,7 +419,7 @@ def test_every_item_of_a_batch_reaches_the_readers(
     async def send_fast(publisher: Any, batch: Any, after: Any, timeout_s: float, *_: bool) -> Any:
         if not prepared:
             prepared.append(await remember(publisher, batch))
-        return await original(publisher, batch, after, timeout_s, False, is_announced)
+        return await original(publisher, batch, after, timeout_s, is_announced)
 
     async def verifying(publisher: Any, *arguments: Any) -> Any:
         result = await send(publisher, *arguments)

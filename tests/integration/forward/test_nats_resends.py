@@ -1,6 +1,6 @@
 """A resend to NATS keeps the order and adds no duplicates, whichever ids the server remembers."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 from unittest import mock
 
@@ -54,6 +54,29 @@ def test_a_restart_during_a_resend_under_new_ids_causes_no_duplicates(
     forward_once(nats.url, *NO_RETRY)
     kept = [body for seq, body in enumerate(ITEMS, 1) if seq not in removed]
     assert [each.body for each in nats.stored(q.uuid)] == kept + [ITEMS[n - 1] for n in removed]
+
+
+def test_an_interrupted_resend_causes_no_duplicates_after_items_were_removed_twice(
+    kind: str, nats: Nats, q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    """The second resend uses each item's third id, and the restart erases the first two."""
+    create_stream(nats, **{"allow_batched": True} if kind == "fast batches" else {})
+    forward_once(nats.url)
+    restart_and_remove(nats, [])
+    # NATS 2.9 loads the ids of the stored messages only when a message with an id arrives.
+    nats.call(lambda js: js.publish("mpq.other", b"", headers={"Nats-Msg-Id": "other"}))
+    removed: Iterable[int] = 2, 5, 9
+    for _ in range(2):
+        for seq in removed:
+            nats.call(lambda js, seq=seq: js.delete_msg("mpq", seq))
+        stop = mock.patch.object(Reconciler, "confirm", side_effect=KeyboardInterrupt)
+        with stop, pytest.raises(KeyboardInterrupt):
+            Forwarder(q, open_sink(nats.url), acked="resend").run(once=True)
+        removed = range(12, nats.call(lambda js: js.stream_info("mpq")).state.last_seq + 1)
+    restart_and_remove(nats, [])
+    forward_once(nats.url, "--acked=resend", *NO_RETRY)
+    order = [0, 2, 3, 5, 6, 7, 9, 1, 4, 8]
+    assert [each.body for each in nats.stored(q.uuid)] == [ITEMS[n] for n in order]
 
 
 @pytest.mark.parametrize("rollups", [False, True])

@@ -58,6 +58,31 @@ def test_outage_longer_than_the_deduplication_window_causes_no_duplicates(
     assert bodies(nats, q) == [b"%d" % n for n in range(30)]
 
 
+def test_interrupted_resend_causes_no_duplicates_after_the_ids_have_expired(
+    nats: Nats, open_queue: OpenQueue
+) -> None:
+    q = open_queue()
+    q.put_many([b"%d" % n for n in range(1, 10)])
+    Forwarder(q, open_sink(nats.url)).run(once=True)
+    nats.kill()
+    nats.start()
+    for seq in 2, 4, 8:
+        nats.call(lambda js, seq=seq: js.delete_msg("mpq", seq))
+    sink = open_sink(nats.url)
+    write = sink.write
+
+    def drop_response(batch: Any) -> int:
+        write(batch)
+        raise SinkUnavailable("the response was lost")
+
+    sink.write = drop_response  # type: ignore[method-assign]
+    with pytest.raises(SinkUnavailable, match="was lost"):
+        Forwarder(q, sink, batch=4, acked="resend", retry_timeout=0).run(once=True)
+    wait_for_id_expiry(nats)
+    Forwarder(q, open_sink(nats.url)).run(once=True)
+    assert b"".join(each.body for each in nats.stored(q.uuid)) == b"135679248"
+
+
 def test_message_dropped_from_the_middle_of_a_batch_is_resent(
     nats: Nats, open_queue: OpenQueue
 ) -> None:
