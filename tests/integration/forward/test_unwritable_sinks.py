@@ -214,7 +214,13 @@ def test_a_revoked_schema_is_not_mistaken_for_dropped_tables(
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("condition", "code"), [("feature_not_supported", 74), ("insufficient_privilege", 7)]
+    ("condition", "code"),
+    [
+        ("feature_not_supported", 7),
+        ("invalid_authorization_specification", 7),
+        ("insufficient_privilege", 7),
+        ("disk_full", 74),
+    ],
 )
 def test_a_trigger_that_raises_a_server_error_is_reported_with_a_remedy(
     schema: Schema, forward_once: ForwardOnce, condition: str, code: int
@@ -228,3 +234,13 @@ def test_a_trigger_that_raises_a_server_error_is_reported_with_a_remedy(
     forward_once(url, code=9)
     assert [letter.body for letter in q.dead] == [b"2"]
     assert client.execute("SELECT seq FROM mpq_message ORDER BY 1").fetchall() == [(1,), (3,)]
+
+
+def test_a_trigger_that_uses_an_unsupported_feature_stops_the_forwarder(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    q, url, client = schema
+    client.execute(trigger("PERFORM date_trunc('timezone', localtimestamp)"))
+    q.put_many([b"1", b"2", b"3"])
+    assert "not supported" in forward_once(url, "--retry-timeout=1ms", code=7)
+    assert (len(q), len(q.dead)) == (3, 0)
