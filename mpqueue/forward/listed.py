@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 
 from mpqueue.forward.redaction import Redactor, secrets_in
 from mpqueue.forward.sink import LoginFailed, SinkError, SinkRefused, SinkUnavailable
-from mpqueue.forward.url import is_ambiguous
+from mpqueue.forward.url import conceal, is_ambiguous
 
 
 def combine(failures: Mapping[str, SinkError], summary: str, logged_in: bool) -> SinkError:
@@ -38,7 +38,7 @@ class Reporter:
 
     def __init__(self, url: str, name: str, warn: Callable[[str], object]) -> None:
         """`name` is the sink's name, with which each warning begins."""
-        self._name, self._warn, self._is_ambiguous = name, warn, is_ambiguous(url)
+        self._url, self._name, self._warn = url, name, warn
         # `open_sink()` removes secrets from errors and warnings, but not from `Sink.unverified`.
         self._redactor = Redactor(secrets_in(url))
         self._warned: set[str] = set()
@@ -49,15 +49,15 @@ class Reporter:
         `error` is None if the server has not answered yet. If the server has refused the request,
         also warn once. Unlike an outage, a refusal lasts until an operator corrects it.
         """
-        server = "a listed server" if self._is_ambiguous else address
+        server = "a listed server" if is_ambiguous(self._url) else address
         if error is None:
             cause = "did not answer"
         elif isinstance(error, SinkRefused):
             cause = f"rejected the {'login' if isinstance(error, LoginFailed) else 'request'}"
         else:
             cause = "is unavailable"
-        if error is not None and not self._is_ambiguous:
-            cause += f" ({self._redactor.redact(str(error))})"
+        if error is not None:
+            cause += f" ({conceal(self._url, self._redactor.redact(str(error)))})"
         if isinstance(error, SinkRefused) and address not in self._warned:
             self._warned.add(address)
             self._warn(

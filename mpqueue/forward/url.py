@@ -142,14 +142,33 @@ def is_ambiguous(url: str) -> bool:
 
     `url` may also be a comma-separated list of NATS URLs.
     """
-    return any(map(_ambiguous_delimiter, re.split(",(?=nats://|tls://)", url)))
+    return bool(_ambiguous_delimiter(url))
 
 
 def _ambiguous_delimiter(url: str) -> str:
-    """Return the first character that makes a single URL ambiguous, or "" if there is none."""
-    url = url.rstrip("\r\n")
-    match = _UNAMBIGUOUS.match(url)
-    return url[match.end() if match else 0 :][:1]
+    """Return the first character that makes a URL ambiguous, or "" if there is none."""
+    for each in re.split(",(?=nats://|tls://)", url):
+        match = _UNAMBIGUOUS.match(each := each.rstrip("\r\n"))
+        if rest := each[match.end() if match else 0 :]:
+            return rest[0]
+    return ""
+
+
+def conceal(url: str, text: str) -> str:
+    """Return the text of a connection error without any part of `url`, if that URL is ambiguous."""
+    if not (delimiter := _ambiguous_delimiter(url)) or _HIDDEN in text:
+        return text
+    rest = url.partition("://")[2]
+    # urllib removes tabs and line breaks, which joins the words around them.
+    forms = [rest, re.sub("[\t\r\n]", "", rest)]
+    forms += [decode(form) for form in forms for decode in (unquote, unquote_plus)]
+    # Redact the whole path as well as its words, because a server can truncate it mid-word.
+    parts = {form.partition("/")[2].partition("?")[0] for form in forms}
+    parts.update(re.findall(f"{_PLAIN}+", re.sub(r"[?&]\w+=", " ", " ".join(forms))))
+    return (
+        f"{Redactor(parts).redact(text)} ({_HIDDEN}; if the {delimiter!r} belongs to a name, "
+        f"password or option value, write it as {quote(delimiter, safe='')})"
+    )
 
 
 @contextmanager
@@ -158,19 +177,9 @@ def concealing(url: str) -> Iterator[None]:
     try:
         yield
     except SinkError as error:
-        if not (delimiter := _ambiguous_delimiter(url)) or _HIDDEN in str(error):
+        if (text := conceal(url, str(error))) == str(error):
             raise
-        rest = url.partition("://")[2]
-        # urllib removes tabs and line breaks, which joins the words around them.
-        forms = [rest, re.sub("[\t\r\n]", "", rest)]
-        forms += [decode(form) for form in forms for decode in (unquote, unquote_plus)]
-        # Redact the whole path as well as its words, because a server can truncate it mid-word.
-        parts = {form.partition("/")[2].partition("?")[0] for form in forms}
-        parts.update(re.findall(f"{_PLAIN}+", re.sub(r"[?&]\w+=", " ", " ".join(forms))))
-        raise type(error)(
-            f"{Redactor(parts).redact(str(error))} ({_HIDDEN}; if the {delimiter!r} belongs to a "
-            f"name, password or option value, write it as {quote(delimiter, safe='')})"
-        ) from None
+        raise type(error)(text) from None
 
 
 def _around_hosts(url: str) -> tuple[str, str, str]:

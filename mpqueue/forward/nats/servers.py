@@ -168,6 +168,11 @@ def parse_url(url: str) -> tuple[str, list[str]]:
             "a NATS URL cannot have options; remove the text from ? onward, and use tls://HOST for "
             "TLS and TOKEN@HOST for a token"
         )
+    tokens = tuple(parts.username for parts in listed if parts.username and not parts.password)
+    if any("@" not in parts.netloc and parts.netloc.startswith(tokens) for parts in listed):
+        raise ValueError(
+            "a host in the URL begins with the token of another server; write nats://TOKEN@HOST"
+        )
     addresses = [
         parts._replace(netloc=parts.netloc if parts.port else f"{parts.netloc}:4222").geturl()
         for parts in listed

@@ -122,7 +122,9 @@ class Primary:
         listed = servers(url)
         parts = listed[0]
         self._url, place = url, redacted(url)
-        self.name = parts.scheme if is_ambiguous(url) else place.rstrip()
+        # The client ignores the host in a socket's URL. That text can be a password without its @.
+        shown = re.sub(r"(?<=^redis\+unix://)[^/]*", "", place)
+        self.name = parts.scheme if is_ambiguous(url) else shown.rstrip()
         scheme, _, self.topology = parts.scheme.partition("+")
         query, path = parse_qsl(parts.query), parts.path
         selectors = sorted(pair for pair in query if pair[0] in ("db", "host", "port"))

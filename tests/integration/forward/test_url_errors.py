@@ -11,6 +11,7 @@ from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once, run_server
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkUnavailable, open_sink
+from mpqueue.forward.listed import Reporter
 from mpqueue.forward.url import servers
 
 __all__ = ["forward_once"]  # a fixture
@@ -33,6 +34,7 @@ __all__ = ["forward_once"]  # a fixture
         ("postgresql://me@secret@h/db", "in a user name or password"),
         ("postgresql://h/db=secret", "write = as %3D"),
         ("nats://secret[::1]", "IPv6"),
+        ("nats://secret@127.0.0.1:1,nats://secret127.0.0.1:2", "TOKEN@HOST"),
         ("postgresql://me:a@secret@h,%2Ftmp/db", "%40"),
         ("postgresql://127.0.0.1:1?password=a@secret", "%40"),
         ("postgresql://h?user=me&password=a@secret/b", "%40"),
@@ -216,3 +218,22 @@ def test_a_traceback_does_not_show_the_postgres_options(open_queue: OpenQueue) -
 def test_an_unusable_timeout_is_rejected(timeout: float) -> None:
     with pytest.raises(ValueError, match=f"timeout must be finite .* not {timeout}"):
         open_sink("postgresql:///db", timeout=timeout)
+
+
+def test_a_password_in_place_of_the_host_of_a_redis_socket_is_not_shown(
+    open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    pytest.importorskip("redis")
+    open_queue().put(b"stays")
+    text = forward_once("redis+unix://secret/nowhere/socket", code=74)
+    assert "redis+unix:///nowhere/socket" in text
+    assert "secret" not in text
+
+
+def test_a_listed_server_of_an_ambiguous_url_is_reported_with_its_cause() -> None:
+    reporter = Reporter("postgresql://one:1,hunter:2/db/xyzzy", "postgresql", print)
+    error = SinkUnavailable('cannot reach "hunter" for db/xyzzy: Connection refused')
+    phrase = reporter.describe("also accepts writes", "hunter:2", error)
+    assert "Connection refused" in phrase
+    assert "write it as %2F" in phrase
+    assert "hunter" not in phrase and "xyzzy" not in phrase
