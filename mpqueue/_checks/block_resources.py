@@ -75,14 +75,12 @@ def watch_resources(frame: FrameType) -> None:
         block.has_databases, block.connections = has_databases, _possible_connections(frame, block)
         files = block.files = _possible_files(frame, block)
     if has_databases and not late_commit.is_sequential():
-        enclosing += _entered_before_item(frame, block)
-        values = late_commit.unshared(values)
+        values = _entered_before_item(frame, block) + late_commit.unshared(values)
     check = None
     if has_databases or block.connections:
         find_at_end = _finder(frame, block.connections)
-        check = late_commit.commit_check(
-            values, may_ack=block.may_ack, find_at_end=find_at_end, enclosing=enclosing
-        )
+        values += enclosing
+        check = late_commit.commit_check(values, may_ack=block.may_ack, find_at_end=find_at_end)
     actions = [check] if check else []
     if files:
         actions.insert(0, partial(buffered_output.flush_in_caller, frame.f_code, files))
@@ -209,16 +207,14 @@ def _entered_before_item(frame: FrameType, block: _Block) -> list[object]:
 
     A connection that is bound with `as` in an enclosing statement, as in `with connect() as db:`,
     is treated differently. Such a statement often encloses a whole program whose threads share
-    `db`. That connection is returned only if the block executes SQL on it, it is synchronous, and
-    it was not opened with `check_same_thread=False`.
+    `db`. That connection is returned only if the block executes SQL on it and it was not opened
+    with `check_same_thread=False`.
     """
     own = list(takewhile(lambda name: not _is_item(frame, name), block.own))
     names, values = _used_by(frame, block).connections, []
     used = {id(late_commit.connection_of(source.look_up(frame, name))) for name in names}
     for name in dict.fromkeys(block.outer + own):
         value = source.look_up(frame, name)
-        if late_commit.is_aiosqlite(value):  # `async with db:` does not begin a transaction.
-            continue
         is_opened = name in block.opened and late_commit.connection_of(value) is not None
         if not is_opened or (id(value) in used and not late_commit.is_explicitly_shared(value)):
             values.append(value)

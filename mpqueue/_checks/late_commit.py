@@ -7,7 +7,7 @@ transaction is already open, because psycopg then creates only a savepoint.
 
 `block_resources` and `task_resources` find the connections that the work uses. The ack is refused
 if one of them has uncommitted writes when the work ends. SQLite and PostgreSQL are supported,
-directly or through aiosqlite, SQLAlchemy, Django or peewee.
+directly or through SQLAlchemy, Django or peewee.
 
 If other threads or tasks may share a psycopg connection, its open transaction could be theirs. The
 ack then waits briefly, and is allowed if that transaction is committed in the meantime.
@@ -26,7 +26,7 @@ from types import CodeType
 from typing import Any
 
 from mpqueue._checks import postgres_state, source, sqlite_state
-from mpqueue._checks.call_stack import frame_of, is_only_task, running_loop
+from mpqueue._checks.call_stack import frame_of, running_loop
 from mpqueue._util.loaded import loaded, loaded_classes
 from mpqueue.exceptions import UnsettledItem
 
@@ -39,16 +39,13 @@ It returns True after doing so, or returns False at once if there are no such ta
 _SHARED_WAIT_S, _SHARED_POLL_S = 1.0, 0.002
 _EXECUTE_METHODS = frozenset({"cursor", "execute", "executemany"})
 _SQLITE = ("sqlite3.Connection",)
-_AIOSQLITE = ("aiosqlite.Connection",)
-_ANY_SQLITE = _SQLITE + _AIOSQLITE
-_PSYCOPG = "psycopg.Connection", "psycopg.AsyncConnection"
-_ASYNC = *_AIOSQLITE, "psycopg.AsyncConnection"
+_PSYCOPG = ("psycopg.Connection",)
 _POSTGRES = *_PSYCOPG, "psycopg2.extensions.connection"
 _ENGINE_CONNECTION = ("sqlalchemy.engine.Connection",)
 _SESSION = ("sqlalchemy.orm.Session",)
-_CURSORS = "sqlite3.Cursor", "psycopg.Cursor", "psycopg.AsyncCursor", "psycopg2.extensions.cursor"
+_CURSORS = "sqlite3.Cursor", "psycopg.Cursor", "psycopg2.extensions.cursor"
 _PEEWEE = "peewee.Database", "peewee.DatabaseProxy"
-_DATABASES = _ANY_SQLITE + _POSTGRES + _ENGINE_CONNECTION + _SESSION + _PEEWEE
+_DATABASES = _SQLITE + _POSTGRES + _ENGINE_CONNECTION + _SESSION + _PEEWEE
 
 
 def connections_in(node: ast.AST) -> list[ast.AST]:
@@ -101,7 +98,7 @@ def unshared(values: Iterable[object]) -> list[object]:
 
     If no other thread or task is running, return all of `values`, whatever their types.
     """
-    if _runs_tasks() and not is_only_task():
+    if _runs_tasks():
         return []
     if threading.active_count() == 1:
         return list(values)
@@ -110,25 +107,21 @@ def unshared(values: Iterable[object]) -> list[object]:
 
 def _is_confined(value: object) -> bool:
     """Return whether only the calling thread can use the connection that `value` stands for."""
-    if is_async(value):
-        return bool(running_loop())
     if _is_instance(value, _PEEWEE):
         return bool(getattr(getattr(value, "obj", value), "thread_safe", False))
     return value is _django_atomic() or (_is_open_sqlite(value) and sqlite_state.is_confined(value))
 
 
-def job_connections(connections: Iterable[object], is_async_job: bool) -> list[object]:
+def job_connections(connections: Iterable[object]) -> list[object]:
     """Return those of a pool handler's `connections` that can be checked for uncommitted writes.
 
     Every PostgreSQL connection is included, even if the worker has other threads. A worker runs one
     job at a time, and those threads usually belong to libraries that do not use the connection. A
     SQLite connection that may be shared is omitted, because it cannot be examined while another
-    thread uses it. So is an asynchronous connection unless `is_async_job` is true, because it may
-    then belong to an event loop in another thread.
+    thread uses it.
     """
     connections = list(connections)
-    included = (x for x in connections if (is_async_job if is_async(x) else is_postgres(x)))
-    return unshared(connections) + list(included)
+    return unshared(connections) + list(filter(is_postgres, connections))
 
 
 def _runs_tasks() -> bool:
@@ -147,7 +140,7 @@ def _runs_tasks() -> bool:
 
 
 def connection_of(value: Any) -> object:
-    """Return the SQLite or PostgreSQL connection that `value` is or is a cursor of.
+    """Return the sqlite3, psycopg or psycopg2 connection that `value` is or is a cursor of.
 
     Return None for any other value, including SQLAlchemy's objects. SQLAlchemy begins transactions
     implicitly, so its objects are checked for uncommitted writes only if a `with` statement refers
@@ -155,7 +148,7 @@ def connection_of(value: Any) -> object:
     """
     if _is_instance(value, _CURSORS):
         return value.connection
-    return value if _is_instance(value, _ANY_SQLITE + _POSTGRES) else None
+    return value if _is_instance(value, _SQLITE + _POSTGRES) else None
 
 
 def connections_in_caller(code: CodeType, names: list[str]) -> list[object]:
@@ -187,7 +180,6 @@ def commit_check(
     may_ack: bool = False,
     find_at_end: Callable[[], Iterable[object]] | None = None,
     run_tasks: RunTasks | None = None,
-    enclosing: Iterable[object] = (),
 ) -> Callable[[], None] | None:
     """Return a function that raises UnsettledItem if a database has uncommitted writes.
 
@@ -200,13 +192,8 @@ def commit_check(
         find_at_end: Returns the driver connections when the work has ended. The work may have
             opened some of them.
         run_tasks: Lets the tasks of an event loop that is not running end their transactions.
-        enclosing: Like `values`, but for the transactions that contain the work. Only these are
-            checked if the caller was the only asyncio task, and another task starts meanwhile.
     """
-    always = {id(each): each for value in enclosing for each in _databases_of(value)}
-    others = {id(each): each for value in values for each in _databases_of(value)}
-    databases, always_ids = list((always | others).values()), set(always)
-    was_only_task = bool(others) and is_only_task()
+    databases = list({id(each): each for value in values for each in _databases_of(value)}.values())
     # Use weak references. If the block fails, check() stays registered although it never runs, and
     # it must not keep a connection and its locks alive.
     watched = [(_weak_reference(each), _begin(each, exempt)) for each in databases]
@@ -221,8 +208,6 @@ def commit_check(
             if not any(reference() is each for reference, _ in watched):
                 watched.append((_weak_reference(each), _begin_late(each, exempt)))
         found = ((reference(), changes) for reference, (_, changes) in watched)
-        if was_only_task and not is_only_task():
-            found = ((each, changes) for each, changes in found if id(each) in always_ids)
         if any(_keeps_writes(each, changes, exempt, run_tasks) for each, changes in found):
             raise UnsettledItem(
                 "the work on the item ended while a database transaction had uncommitted writes, "
@@ -261,7 +246,7 @@ def _keeps_writes(
         return False
     # SQLite does not reveal whether a transaction ended in a commit or a rollback, so do not wait
     # for other threads. Wait only for the asyncio tasks of a pool's worker, which `run_tasks` runs.
-    waits = pauses(run_tasks, may_sleep=False) if _is_instance(database, _ANY_SQLITE) else ()
+    waits = pauses(run_tasks, may_sleep=False) if _is_instance(database, _SQLITE) else ()
     return all(_has_writes(database, changes, exempt) for _ in waits)
 
 
@@ -341,20 +326,21 @@ def _begin(database: Any, exempt: Container[int]) -> tuple[sqlite_state.State | 
     if _is_instance(database, _ENGINE_CONNECTION):
         usable = database.in_transaction() and not database.invalidated
         database = usable and database.connection.dbapi_connection
-    if not _is_open_sqlite(database):
-        return None, None
-    state = sqlite_state.state_of(database)
-    earlier = state.unchecked_since
-    if earlier is None or not _has_writes(database, earlier, exempt):
-        state.unchecked_since = earlier = sqlite_state.total_changes(database)
-    return state, earlier
+    if _is_instance(database, _SQLITE):
+        with suppress(database.ProgrammingError):  # The connection is closed.
+            state = sqlite_state.state_of(database)
+            earlier = state.unchecked_since
+            if earlier is None or not _has_writes(database, earlier, exempt):
+                state.unchecked_since = earlier = int(database.total_changes)
+            return state, earlier
+    return None, None
 
 
 def _begin_late(
     connection: Any, exempt: Container[int]
 ) -> tuple[sqlite_state.State | None, int | None]:
     """Like `_begin()`, but for a connection found only after the work on the item has ended."""
-    if not _is_instance(connection, _ANY_SQLITE):
+    if not _is_instance(connection, _SQLITE):
         return None, None
     state = sqlite_state.state_of(connection)
     if state.unchecked_since is None and _has_writes(connection, None, exempt):
@@ -372,9 +358,7 @@ def _in_transaction(connection: Any) -> bool:
 
 
 def _may_have_writes(connection: Any) -> bool:
-    if _in_transaction(connection):
-        return True
-    return _is_open_sqlite(connection) and not is_async(connection) and _autocommits(connection)
+    return _in_transaction(connection) or (_is_open_sqlite(connection) and _autocommits(connection))
 
 
 def _autocommits(connection: Any) -> bool:
@@ -382,7 +366,10 @@ def _autocommits(connection: Any) -> bool:
 
 
 def _is_open_sqlite(value: Any) -> bool:
-    return _is_instance(value, _ANY_SQLITE) and sqlite_state.total_changes(value) is not None
+    if _is_instance(value, _SQLITE):
+        with suppress(value.ProgrammingError):  # The connection is closed.
+            return value.total_changes is not None
+    return False
 
 
 def _has_writes(database: Any, earlier_changes: int | None, exempt: Container[int]) -> bool:
@@ -401,9 +388,6 @@ def _has_writes(database: Any, earlier_changes: int | None, exempt: Container[in
     if _is_instance(database, _ENGINE_CONNECTION):
         driver = database.in_transaction() and database.connection.dbapi_connection
         return _has_writes(driver, earlier_changes, exempt)
-    if _is_instance(database, _AIOSQLITE):
-        has_changed = sqlite_state.total_changes(database) != (earlier_changes or 0)
-        return has_changed and is_writing(database)
     if _is_instance(database, _SQLITE):
         with suppress(database.ProgrammingError):  # The connection is closed.
             if _is_returning_rows(database) or (
@@ -429,22 +413,12 @@ def is_writing(connection: Any) -> bool:
 
 
 def is_explicitly_shared(value: object) -> bool:
-    """Return whether `value` is asynchronous or was opened with `check_same_thread=False`."""
-    return is_async(value) or (_is_instance(value, _SQLITE) and not sqlite_state.is_confined(value))
-
-
-def is_async(value: object) -> bool:
-    """Return whether `value` is an aiosqlite connection or a psycopg `AsyncConnection`."""
-    return _is_instance(value, _ASYNC)
-
-
-def is_aiosqlite(value: object) -> bool:
-    """Return whether `value` is an aiosqlite connection."""
-    return _is_instance(value, _AIOSQLITE)
+    """Return whether `value` is a sqlite3 connection with `check_same_thread=False`."""
+    return _is_instance(value, _SQLITE) and not sqlite_state.is_confined(value)
 
 
 def is_postgres(value: object) -> bool:
-    """Return whether `value` is a psycopg or psycopg2 connection."""
+    """Return whether `value` is a synchronous psycopg or psycopg2 connection."""
     return _is_instance(value, _POSTGRES)
 
 
@@ -513,10 +487,8 @@ def _writes_to_file(connection: Any) -> bool:
     """
     import sqlite3
 
-    from mpqueue._util.sqlite_locks import has_write_lock, process_has_write_lock
+    from mpqueue._util.sqlite_locks import has_write_lock
 
-    if is_async(connection):  # Only aiosqlite's own thread can run a query.
-        return process_has_write_lock()
     # Use a plain cursor, which ignores the connection's `row_factory`.
     rows = sqlite3.Cursor(connection).execute("PRAGMA database_list").fetchall()
     return any(file and has_write_lock(connection, os.fsdecode(name)) for _, name, file in rows)

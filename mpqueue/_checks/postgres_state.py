@@ -1,7 +1,5 @@
 """Find out whether a psycopg or psycopg2 connection has uncommitted writes."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 _IDLE, _IN_TRANSACTION = 0, 2  # These are PQTRANS_IDLE and PQTRANS_INTRANS in libpq.
@@ -38,7 +36,7 @@ def has_psycopg2_writes(connection: Any) -> bool:
 def writing_transaction(connection: Any) -> int:
     """Return the ID of a psycopg connection's transaction if it has uncommitted writes, or 0.
 
-    The result is also 0 if other code is using the connection. Database errors propagate.
+    The result is also 0 if another thread is using the connection. Database errors propagate.
     """
     return int(_query(connection, _WRITING_TRANSACTION, _IN_TRANSACTION) or 0)
 
@@ -59,29 +57,18 @@ def _query(connection: Any, query: str, *statuses: int) -> bytes:
     # committed, a cursor would begin a new transaction and leave it open. That thread's later `with
     # connection.transaction():` blocks would then create only savepoints, and their writes would
     # never be committed.
-    with _unless_busy(connection.lock) as is_free:
-        if not is_free or _status(connection) not in statuses:
+    if not connection.lock.acquire(blocking=False):
+        return b""
+    try:
+        if _status(connection) not in statuses:
             return b""
         result = connection.pgconn.exec_(query.encode())
+    finally:
+        connection.lock.release()
     if result.error_message:
         kind = connection.OperationalError if connection.closed else connection.DatabaseError
         raise kind(result.error_message.decode(errors="replace").strip())
     return bytes(result.get_value(0, 0) or b"") if result.ntuples else b""
-
-
-@contextmanager
-def _unless_busy(lock: Any) -> Iterator[bool]:
-    """Keep other code from using a connection, and yield False if it already is in use."""
-    if hasattr(lock, "__aenter__"):
-        # No other task can run before the caller has finished, so the lock need not be acquired.
-        yield not lock.locked()
-    elif lock.acquire(blocking=False):
-        try:
-            yield True
-        finally:
-            lock.release()
-    else:
-        yield False
 
 
 def _status(connection: Any) -> int | None:

@@ -5,15 +5,11 @@ cannot close it in an `atexit` function, because Python first waits for all such
 """
 
 import threading
-import weakref
 from contextlib import suppress
 from typing import Any
 
 from mpqueue._pool.heap import find_instances
 from mpqueue._util.loaded import loaded_classes
-
-# The connections whose uncommitted writes belong only to a failed job, and are meant to be lost.
-to_roll_back: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def close_after_other_threads() -> list[str]:
@@ -51,8 +47,7 @@ def _close(connections: dict[threading.Thread, Any], failures: list[str]) -> Non
             with suppress(ValueError):  # Another thread has closed the connection.
                 # `in_transaction` alone does not prove that there are writes. With
                 # `autocommit=False`, a transaction is always open, so check for a write lock too.
-                is_open = connection.in_transaction and connection not in to_roll_back
-                if is_open and process_has_write_lock():
+                if connection.in_transaction and process_has_write_lock():
                     failures.append("an aiosqlite connection had uncommitted writes")
                 asyncio.run(connection.close())
         except Exception as error:

@@ -17,7 +17,6 @@ The pool replaces the worker instead, in two cases:
 """
 
 import gc
-import inspect
 import sys
 import weakref
 from collections.abc import Callable
@@ -26,7 +25,6 @@ from contextlib import suppress
 from typing import Any
 
 from mpqueue._checks import late_commit, resources
-from mpqueue._pool import aiosqlite_threads
 from mpqueue._pool.sqlalchemy_sessions import JobSessions, open_sessions
 from mpqueue._util.loaded import loaded_classes
 from mpqueue.exceptions import UnsettledItem
@@ -98,7 +96,6 @@ class HandlerConnections:
         # first one. Only these connections are known to have no uncommitted writes of acked jobs.
         self._always_checked: set[int] | None = None
         self._sessions = JobSessions()
-        self._is_async = any(map(inspect.iscoroutinefunction, (handler, type(handler).__call__)))
 
     def begin_job(self) -> Callable[[], None] | None:
         """Return a function to call after the job, which raises if the job left uncommitted writes.
@@ -143,14 +140,12 @@ class HandlerConnections:
         with suppress(Exception):
             checked = self._always_checked
             safe = (each for each in self._checkable() if checked is None or id(each) in checked)
-            writing = list(filter(late_commit.is_writing, safe))
-            aiosqlite_threads.to_roll_back.update(filter(late_commit.is_aiosqlite, writing))
-            return bool(writing)
+            return any(map(late_commit.is_writing, safe))
         return False
 
     def _checkable(self) -> list[object]:
         found = (each for each in self._look_up() if each is not None) if self._look_up else ()
-        return late_commit.job_connections(found, self._is_async)
+        return late_commit.job_connections(found)
 
 
 def free_discarded_connections() -> None:

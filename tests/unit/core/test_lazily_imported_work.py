@@ -115,8 +115,7 @@ PROGRAMS = {
     "block": "with q.consumer() as consumer, consumer.reserve() as item:\n    handle(item.value)",
     "task_done": "value = q.get()\nhandle(value)\nq.task_done()",
     "inbox": (
-        "consumer = q.consumer()\ndb = sqlite3.connect('inbox')\n"
-        "db.execute('PRAGMA synchronous=EXTRA')\ninbox = Inbox(db, consumer)\n"
+        "consumer = q.consumer()\ninbox = Inbox(sqlite3.connect('inbox'), consumer)\n"
         "item = consumer.reserve()\nwith inbox.once(item):\n    handle(item.value)"
     ),
 }
