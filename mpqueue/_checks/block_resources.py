@@ -64,6 +64,9 @@ def watch_resources(frame: FrameType) -> None:
         return
     if (block := blocks.get(line := frame.f_lineno)) is None:
         return
+    if block.used and block.used.is_outdated():  # A failed attempt may have completed an import.
+        blocks[line] = block = block.unexamined()
+        late_commit.count_all_changes(_possible_databases(frame, block))
     values = _possible_databases(frame, block) if block.has_databases or block.connections else []
     # A calling function may have begun a Django transaction, which the block's names do not show.
     enclosing = late_commit.open_in_django() if block.has_databases else []

@@ -336,6 +336,15 @@ def _begin(database: Any, exempt: Container[int]) -> tuple[sqlite_state.State | 
     return None, None
 
 
+def count_all_changes(values: Iterable[object]) -> None:
+    """Make the next check consider every uncommitted change on the SQLite connections in `values`.
+
+    This is needed if a failed attempt may have used a connection before mpqueue could find it.
+    """
+    for connection in filter(_is_open_sqlite, unshared(values)):
+        sqlite_state.state_of(connection).unchecked_since = 0
+
+
 def _begin_late(
     connection: Any, exempt: Container[int]
 ) -> tuple[sqlite_state.State | None, int | None]:

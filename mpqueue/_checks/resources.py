@@ -407,10 +407,13 @@ def _ignored_by(node: ast.AST) -> set[str]:
     return {each.id for each in caught if isinstance(each, ast.Name)}
 
 
-def handler_connections(handler: object) -> Callable[[], Iterator[object]] | None:
+def handler_connections(
+    handler: object, on_import: Callable[[list[object]], None]
+) -> Callable[[], Iterator[object]] | None:
     """Return a function that looks up the connections on which a pool's handler executes SQL.
 
-    Return None if the handler cannot have any.
+    Return None if the handler cannot have any. If a lazy import later reveals more connections,
+    `on_import` is called with them.
     """
 
     def look_up(name: str) -> object:
@@ -419,12 +422,20 @@ def handler_connections(handler: object) -> Callable[[], Iterator[object]] | Non
 
     module = getattr(handler.func if type(handler) is partial else handler, "__module__", None)
     search = partial(used_by, [ast.Call(ast.Name("handler"), [], [])], look_up, module)
+
+    def hidden_names() -> set[str]:
+        return {name for name in used.connections if type(look_up(name)) is PendingImport}
+
     used = search()
+    hidden = hidden_names()
 
     def connections() -> Iterator[object]:
-        nonlocal used
+        nonlocal used, hidden
         if used.is_outdated():
+            known = used.connections - hidden
             used = search()
+            on_import([late_commit.connection_of(look_up(x)) for x in used.connections - known])
+            hidden = hidden_names()
         return (late_commit.connection_of(look_up(name)) for name in used.connections)
 
     return connections if used.connections or used.imports else None

@@ -50,6 +50,9 @@ def begin_work(frame: FrameType) -> None:
     `frame` is the function that is calling get().
     """
     names = _names_of(frame)
+    # A failed attempt may have completed an import.
+    if is_outdated := any(map(PendingImport.is_complete, names.imports)):
+        names = _cached_names(frame.f_code)[0] = _find_names(frame)
     if not (names.entered or names.connections or names.imports):
         return
     values = {name: source.look_up(frame, name) for name in names.entered + names.connections}
@@ -59,6 +62,8 @@ def begin_work(frame: FrameType) -> None:
     ]
     databases = [values[name] for name in names.entered]
     databases += [late_commit.connection_of(values[name]) for name in names.connections]
+    if is_outdated:
+        late_commit.count_all_changes(databases)
     find_at_end = partial(late_commit.connections_in_caller, frame.f_code, names.connections)
     check = late_commit.commit_check(late_commit.unshared(databases), find_at_end=find_at_end)
     _commit_check.set((id(frame), check, late_commit.is_sequential()))
@@ -79,8 +84,9 @@ def finish_work(frame: FrameType, is_last_item: bool) -> bool:
     names = _names_of(frame)
     if any(map(PendingImport.is_complete, names.imports)):
         # Update `connections` in place too, because the check from begin_work() uses that list.
+        # Add the names in `entered`, because that check omits those that were not imported yet.
         found = _find_names(frame)
-        names.connections[:] = found.connections
+        names.connections[:] = found.connections + found.entered
         names = _cached_names(frame.f_code)[0] = found._replace(connections=names.connections)
     if outputs := names.outputs:
         outputs[:] = [each for each in outputs if buffered_output.may_be_file(frame, each)]
@@ -119,6 +125,7 @@ def _find_names(frame: FrameType) -> _Names:
             look_up, module = partial(source.look_up, frame), frame.f_globals.get("__name__")
             outputs, connections, imports = resources.used_by(work, look_up, module)
             entered = sorted(_entered_in(function))
+            imports.update(x for x in map(look_up, entered) if type(x) is PendingImport)
             # If the function calls task_done() on several queues, uncommitted writes could belong
             # to another queue's item, so check no connections.
             if len(_task_queues(function)) > 1:

@@ -91,7 +91,8 @@ class HandlerConnections:
     """The connections on which a worker's handler executes SQL."""
 
     def __init__(self, handler: object, run_tasks: late_commit.RunTasks) -> None:
-        self._look_up, self._run_tasks = resources.handler_connections(handler), run_tasks
+        self._look_up = resources.handler_connections(handler, self._on_import)
+        self._run_tasks = run_tasks
         # The id() of each connection that was checked in every successful job, or None before the
         # first one. Only these connections are known to have no uncommitted writes of acked jobs.
         self._always_checked: set[int] | None = None
@@ -142,6 +143,12 @@ class HandlerConnections:
             safe = (each for each in self._checkable() if checked is None or id(each) in checked)
             return any(map(late_commit.is_writing, safe))
         return False
+
+    def _on_import(self, connections: list[object]) -> None:
+        # The earlier jobs did not need to check these connections, because they had not imported
+        # them.
+        if self._always_checked is not None:
+            self._always_checked.update(map(id, connections))
 
     def _checkable(self) -> list[object]:
         found = (each for each in self._look_up() if each is not None) if self._look_up else ()

@@ -1,8 +1,10 @@
 """The checks that precede an ack also cover the names that a lazy import provides."""
 
 import signal
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -115,7 +117,8 @@ PROGRAMS = {
     "block": "with q.consumer() as consumer, consumer.reserve() as item:\n    handle(item.value)",
     "task_done": "value = q.get()\nhandle(value)\nq.task_done()",
     "inbox": (
-        "consumer = q.consumer()\ninbox = Inbox(sqlite3.connect('inbox'), consumer)\n"
+        "consumer = q.consumer()\ndb = sqlite3.connect('inbox')\n"
+        "db.execute('PRAGMA synchronous=EXTRA')\ninbox = Inbox(db, consumer)\n"
         "item = consumer.reserve()\nwith inbox.once(item):\n    handle(item.value)"
     ),
 }
@@ -171,3 +174,49 @@ def test_a_worker_imports_a_module_after_the_job_has_configured_it() -> None:
     subprocess.run(command, check=True)
     assert Path("chosen").read_bytes().endswith(b"b")
     assert not Path("default").exists()
+
+
+RETRIED = """
+import contextlib, mpqueue
+lazy from app.helpers import db
+
+def save(fails):
+    db.execute("CREATE UNIQUE INDEX IF NOT EXISTS once ON t (x)")
+    db.execute("INSERT OR IGNORE INTO t VALUES (1)")
+    if fails:
+        raise ConnectionError
+
+def block(q):
+    with q.consumer() as consumer:
+        for fails in True, False:
+            with contextlib.suppress(ConnectionError), consumer.reserve():
+                save(fails)
+
+def entered(q):
+    q.get()
+    with db:
+        [save][0](False)
+        q.task_done()
+"""
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("consume", ["block", "entered"])
+def test_writes_that_precede_the_repeated_search_prevent_the_ack(consume: str) -> None:
+    Path("main.py").write_text(f"{RETRIED}\n{consume}(mpqueue.Queue('q'))")
+    done = subprocess.run([sys.executable, "main.py"], capture_output=True, text=True)
+    assert "uncommitted writes" in done.stderr
+
+
+def test_a_pool_rolls_back_the_failed_job_that_completed_an_import() -> None:
+    Path("jobs.py").write_text(
+        "lazy from app.helpers import db, insert\ndef handle(value):\n"
+        "    if value != b'a':\n        insert(value)\n"
+        "        assert value != b'b'\n        db.commit()"
+    )
+    with mpqueue.Queue("q") as q:
+        q.put(b"c")
+    command = ["work", "q", "jobs:handle", "-j1", "--until-empty", "--max-attempts", "1"]
+    subprocess.run([sys.executable, "-m", "mpqueue", *command])
+    with closing(sqlite3.connect("db")) as db:
+        assert db.execute("SELECT x FROM t").fetchall() == [(b"c",)]
