@@ -13,7 +13,14 @@ from functools import cached_property, partial
 from itertools import takewhile
 from types import CodeType, FrameType
 
-from mpqueue._checks import buffered_output, late_commit, resources, source, uncommitted
+from mpqueue._checks import (
+    buffered_output,
+    late_commit,
+    private_connections,
+    resources,
+    source,
+    uncommitted,
+)
 from mpqueue._checks.call_stack import frame_of, is_application
 from mpqueue._checks.code_cache import code_cache
 
@@ -35,19 +42,21 @@ class _Block:
     own: list[str]  # The dotted names in this statement's context managers, in order.
     inner: list[str]  # The names in `own`, plus those in the nested `with` statements.
     node: ast.With
+    function: ast.AST  # The function or module that contains `node`.
     # The names in `outer` that are bound with `as`, such as `db` in `with connect() as db:`.
     opened: frozenset[str]
     # watch_resources() fills in the remaining fields when the statement first runs.
     used: resources.Resources | None = None
     files: set[str] | None = None  # The names that may refer to buffered files.
     has_databases: bool = True
+    private: set[str] | None = None  # The names that may refer to private connections.
     # The names that may refer to a connection when the block ends. A name that has no value yet is
     # included, because the block may open a connection and assign it to that name.
     connections: list[str] = field(default_factory=list)
 
     def unexamined(self) -> _Block:
         """Return a copy without the results of watch_resources()."""
-        return _Block(self.outer, self.own, self.inner, self.node, self.opened)
+        return _Block(self.outer, self.own, self.inner, self.node, self.function, self.opened)
 
     @cached_property
     def may_ack(self) -> bool:
@@ -78,12 +87,14 @@ def watch_resources(frame: FrameType) -> None:
         block.has_databases, block.connections = has_databases, _possible_connections(frame, block)
         files = block.files = _possible_files(frame, block)
     if has_databases and not late_commit.is_sequential():
-        values = _entered_before_item(frame, block) + late_commit.unshared(values)
+        enclosing += _entered_before_item(frame, block) + _private_among(values, frame, block)
+        values = late_commit.unshared(values)
     check = None
     if has_databases or block.connections:
         find_at_end = _finder(frame, block.connections)
-        values += enclosing
-        check = late_commit.commit_check(values, may_ack=block.may_ack, find_at_end=find_at_end)
+        check = late_commit.commit_check(
+            values, may_ack=block.may_ack, find_at_end=find_at_end, always=enclosing
+        )
     actions = [check] if check else []
     if files:
         actions.insert(0, partial(buffered_output.flush_in_caller, frame.f_code, files))
@@ -212,16 +223,30 @@ def _entered_before_item(frame: FrameType, block: _Block) -> list[object]:
     is treated differently. Such a statement often encloses a whole program whose threads share
     `db`. That connection is returned only if the block executes SQL on it and it was not opened
     with `check_same_thread=False`.
+
+    Entering an asynchronous connection or session does not make its transaction the current task's
+    own. It is returned only if that is explicit, as in `async with db.transaction():`.
     """
     own = list(takewhile(lambda name: not _is_item(frame, name), block.own))
     names, values = _used_by(frame, block).connections, []
     used = {id(late_commit.connection_of(source.look_up(frame, name))) for name in names}
-    for name in dict.fromkeys(block.outer + own):
+    for name in (entered := dict.fromkeys(block.outer + own)):
         value = source.look_up(frame, name)
+        if late_commit.is_async(value):
+            values += [value] if entered.keys() & {f"{name}.begin", f"{name}.transaction"} else []
+            continue
         is_opened = name in block.opened and late_commit.connection_of(value) is not None
         if not is_opened or (id(value) in used and not late_commit.is_explicitly_shared(value)):
             values.append(value)
     return values
+
+
+def _private_among(values: list[object], frame: FrameType, block: _Block) -> list[object]:
+    """Return those of `values` that only the running function can use."""
+    if block.private is None:
+        block.private = private_connections.names_in(frame.f_code, block.function, block.node)
+    private = {id(source.look_up(frame, name)) for name in block.private}
+    return [value for value in values if id(value) in private]
 
 
 def _is_item(frame: FrameType, name: str) -> bool:
@@ -249,13 +274,13 @@ def _blocks_of(code: CodeType) -> dict[int, _Block]:
     if source.count_managers(code):
         lines = {line for _, _, line in code.co_lines()}
         with suppress(*source.UNREADABLE):
-            found = _blocks_in(source.definition(code), [], frozenset())
+            found = _blocks_in(function := source.definition(code), function, [], frozenset())
             return {line: block for line, block in found if line in lines}
     return {}
 
 
 def _blocks_in(
-    node: ast.AST, outer: list[str], opened: frozenset[str]
+    node: ast.AST, function: ast.AST, outer: list[str], opened: frozenset[str]
 ) -> Iterator[tuple[int, _Block]]:
     """Yield `(line, block)` for each `with` statement in `node` that may enter an item.
 
@@ -270,14 +295,14 @@ def _blocks_in(
         assigned = {source.dotted_name(entry.optional_vars) for entry in node.items}
     children = (each for each in ast.iter_child_nodes(node) if not isinstance(each, ast.expr))
     for child in children:
-        yield from _blocks_in(child, outer + own, opened.difference(own) | assigned)
+        yield from _blocks_in(child, function, outer + own, opened.difference(own) | assigned)
     if isinstance(node, ast.With) and any(map(_may_be_item, node.items)):
         entries = (each for each in ast.walk(node) if isinstance(each, ast.withitem))
         inner = [name for entry in entries for name in late_commit.names_in(entry)]
         # Depending on the Python version, the frame that calls __enter__() reports either the line
         # of the `with` keyword or that of the context manager, so yield all these lines.
         for line in node.lineno, *(entry.context_expr.lineno for entry in node.items):
-            yield line, _Block(outer, own, inner, node, opened.difference(own))
+            yield line, _Block(outer, own, inner, node, function, opened.difference(own))
 
 
 def _may_be_item(entry: ast.withitem) -> bool:

@@ -32,9 +32,11 @@ _OWN_PACKAGES = ("mpqueue._core", "mpqueue._checks")
 _RUNNERS = sys.stdlib_module_names | {"mpqueue", "anyio", "trio", "outcome", "uvloop"}
 # How long an executor's thread waits for the task that submitted its call to reach the `await`.
 _SUSPEND_SECONDS = 1.0
+_LOOP_RUNNERS = "BaseEventLoop.run_forever", "Runner.run"
 # The cache of calling_task(): weak references to the future of this thread's latest executor call,
 # and to the task that awaits that call.
 _last_call = threading.local()
+_other_task = threading.local()  # The cache of is_only_task().
 
 Sites = list[tuple[CodeType, int]]
 """The code and current bytecode offset of some functions on a call stack, outermost first."""
@@ -279,6 +281,35 @@ def calling_task() -> Any:
     if task or not is_default:
         _last_call.references = weakref.ref(work.future), task and weakref.ref(task)
     return task
+
+
+def is_only_task() -> bool:
+    """Return whether the caller is the only unfinished task of a running asyncio event loop."""
+    if not (loop := running_loop()):
+        return False
+    asyncio = sys.modules["asyncio"]
+    current = asyncio.current_task(loop)
+    # all_tasks() is slow in a busy loop, so first try the other task that the last call found.
+    other = getattr(_other_task, "reference", lambda: None)()
+    if other is None or other is current or other.done() or other.get_loop() is not loop:
+        if (other := next(iter(asyncio.all_tasks(loop) - {current}), None)) is None:
+            return current is not None
+        _other_task.reference = weakref.ref(other)
+    return False
+
+
+def has_other_loop() -> bool:
+    """Return whether another thread appears to be running an asyncio event loop."""
+    for thread, innermost in sys._current_frames().items():
+        frame: FrameType | None = innermost if thread != threading.get_ident() else None
+        while frame:
+            if (
+                frame.f_code.co_qualname in _LOOP_RUNNERS
+                and frame.f_globals.get("__package__") == "asyncio"
+            ):
+                return True
+            frame = frame.f_back
+    return False
 
 
 def task_cancellations() -> int:

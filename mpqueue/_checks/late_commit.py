@@ -7,7 +7,7 @@ transaction is already open, because psycopg then creates only a savepoint.
 
 `block_resources` and `task_resources` find the connections that the work uses. The ack is refused
 if one of them has uncommitted writes when the work ends. SQLite and PostgreSQL are supported,
-directly or through SQLAlchemy, Django or peewee.
+directly or through aiosqlite, SQLAlchemy, Django or peewee.
 
 If other threads or tasks may share a psycopg connection, its open transaction could be theirs. The
 ack then waits briefly, and is allowed if that transaction is committed in the meantime.
@@ -21,12 +21,12 @@ import time
 import weakref
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from types import CodeType
 from typing import Any
 
-from mpqueue._checks import postgres_state, source, sqlite_state
-from mpqueue._checks.call_stack import frame_of, running_loop
+from mpqueue._checks import aiosqlite_calls, postgres_state, source, sqlite_state
+from mpqueue._checks.call_stack import frame_of, has_other_loop, is_only_task, running_loop
 from mpqueue._util.loaded import loaded, loaded_classes
 from mpqueue.exceptions import UnsettledItem
 
@@ -37,15 +37,19 @@ It returns True after doing so, or returns False at once if there are no such ta
 """
 
 _SHARED_WAIT_S, _SHARED_POLL_S = 1.0, 0.002
-_EXECUTE_METHODS = frozenset({"cursor", "execute", "executemany"})
+_EXECUTE_METHODS = "cursor", "execute", "executemany", "execute_fetchall", "execute_insert"
 _SQLITE = ("sqlite3.Connection",)
-_PSYCOPG = ("psycopg.Connection",)
+_AIOSQLITE = ("aiosqlite.Connection",)
+_ANY_SQLITE = _SQLITE + _AIOSQLITE
+_PSYCOPG = "psycopg.Connection", "psycopg.AsyncConnection"
 _POSTGRES = *_PSYCOPG, "psycopg2.extensions.connection"
 _ENGINE_CONNECTION = ("sqlalchemy.engine.Connection",)
 _SESSION = ("sqlalchemy.orm.Session",)
-_CURSORS = "sqlite3.Cursor", "psycopg.Cursor", "psycopg2.extensions.cursor"
+_ASYNC_SQLALCHEMY = "sqlalchemy.ext.asyncio.AsyncSession", "sqlalchemy.ext.asyncio.AsyncConnection"
+_CURSORS = "sqlite3.Cursor", "psycopg.Cursor", "psycopg.AsyncCursor", "psycopg2.extensions.cursor"
+_ASYNC = *_AIOSQLITE, "psycopg.AsyncConnection", *_ASYNC_SQLALCHEMY
 _PEEWEE = "peewee.Database", "peewee.DatabaseProxy"
-_DATABASES = _SQLITE + _POSTGRES + _ENGINE_CONNECTION + _SESSION + _PEEWEE
+_DATABASES = _SQLITE + _POSTGRES + _ASYNC + _ENGINE_CONNECTION + _SESSION + _PEEWEE
 
 
 def connections_in(node: ast.AST) -> list[ast.AST]:
@@ -98,7 +102,7 @@ def unshared(values: Iterable[object]) -> list[object]:
 
     If no other thread or task is running, return all of `values`, whatever their types.
     """
-    if _runs_tasks():
+    if _runs_tasks() and not is_only_task():
         return []
     if threading.active_count() == 1:
         return list(values)
@@ -107,21 +111,29 @@ def unshared(values: Iterable[object]) -> list[object]:
 
 def _is_confined(value: object) -> bool:
     """Return whether only the calling thread can use the connection that `value` stands for."""
+    if is_async(value):
+        return bool(running_loop()) and not has_other_loop()
     if _is_instance(value, _PEEWEE):
         return bool(getattr(getattr(value, "obj", value), "thread_safe", False))
     return value is _django_atomic() or (_is_open_sqlite(value) and sqlite_state.is_confined(value))
 
 
-def job_connections(connections: Iterable[object]) -> list[object]:
+def job_connections(
+    connections: Iterable[object], is_loop_idle: Callable[[], bool]
+) -> list[object]:
     """Return those of a pool handler's `connections` that can be checked for uncommitted writes.
 
     Every PostgreSQL connection is included, even if the worker has other threads. A worker runs one
     job at a time, and those threads usually belong to libraries that do not use the connection. A
     SQLite connection that may be shared is omitted, because it cannot be examined while another
-    thread uses it.
+    thread uses it. An asynchronous connection is included only if `is_loop_idle()` reports that
+    the worker's event loop has no task that could share it.
     """
-    connections = list(connections)
-    return unshared(connections) + list(filter(is_postgres, connections))
+    synchronous, asynchronous = list[object](), list[object]()
+    for each in connections:
+        (asynchronous if is_async(each) else synchronous).append(each)
+    found = unshared(synchronous) + list(filter(is_postgres, synchronous))
+    return found + asynchronous if asynchronous and is_loop_idle() else found
 
 
 def _runs_tasks() -> bool:
@@ -140,7 +152,7 @@ def _runs_tasks() -> bool:
 
 
 def connection_of(value: Any) -> object:
-    """Return the sqlite3, psycopg or psycopg2 connection that `value` is or is a cursor of.
+    """Return the SQLite or PostgreSQL connection that `value` is or is a cursor of.
 
     Return None for any other value, including SQLAlchemy's objects. SQLAlchemy begins transactions
     implicitly, so its objects are checked for uncommitted writes only if a `with` statement refers
@@ -148,7 +160,9 @@ def connection_of(value: Any) -> object:
     """
     if _is_instance(value, _CURSORS):
         return value.connection
-    return value if _is_instance(value, _SQLITE + _POSTGRES) else None
+    if _is_instance(value, ("aiosqlite.Cursor",)):
+        return value._conn
+    return value if _is_instance(value, _ANY_SQLITE + _POSTGRES) else None
 
 
 def connections_in_caller(code: CodeType, names: list[str]) -> list[object]:
@@ -180,6 +194,7 @@ def commit_check(
     may_ack: bool = False,
     find_at_end: Callable[[], Iterable[object]] | None = None,
     run_tasks: RunTasks | None = None,
+    always: Iterable[object] = (),
 ) -> Callable[[], None] | None:
     """Return a function that raises UnsettledItem if a database has uncommitted writes.
 
@@ -192,8 +207,13 @@ def commit_check(
         find_at_end: Returns the driver connections when the work has ended. The work may have
             opened some of them.
         run_tasks: Lets the tasks of an event loop that is not running end their transactions.
+        always: Like `values`, but checked even if another asyncio task or event loop starts during
+            the work. The `values` are skipped in that case, because they may have become shared.
     """
-    databases = list({id(each): each for value in values for each in _databases_of(value)}.values())
+    required = {id(each): each for value in always for each in _databases_of(value)}
+    others = {id(each): each for value in values for each in _databases_of(value)}
+    databases, required_ids = list((required | others).values()), set(required)
+    in_loop = bool(others and running_loop())
     # Use weak references. If the block fails, check() stays registered although it never runs, and
     # it must not keep a connection and its locks alive.
     watched = [(_weak_reference(each), _begin(each, exempt)) for each in databases]
@@ -208,6 +228,8 @@ def commit_check(
             if not any(reference() is each for reference, _ in watched):
                 watched.append((_weak_reference(each), _begin_late(each, exempt)))
         found = ((reference(), changes) for reference, (_, changes) in watched)
+        if in_loop and (not is_only_task() or has_other_loop()):
+            found = ((each, changes) for each, changes in found if id(each) in required_ids)
         if any(_keeps_writes(each, changes, exempt, run_tasks) for each, changes in found):
             raise UnsettledItem(
                 "the work on the item ended while a database transaction had uncommitted writes, "
@@ -290,10 +312,14 @@ def _django_atomic() -> object:
 def _databases_of(value: object) -> list[Any]:
     """Return the connections or sessions that `value` stands for in a `with` statement.
 
-    A connection or session stands for itself. Django's `atomic` stands for the Django connections
-    that are in an atomic block. A peewee database stands for its connection while a transaction is
-    open. For any other value, the result is empty.
+    A connection or session stands for itself, except that an asynchronous one from SQLAlchemy
+    stands for the synchronous object that it wraps. Django's `atomic` stands for the Django
+    connections that are in an atomic block. A peewee database stands for its connection while a
+    transaction is open. For any other value, the result is empty.
     """
+    if _is_instance(value, _ASYNC_SQLALCHEMY):
+        wrapped = getattr(value, "sync_session", None) or getattr(value, "sync_connection", None)
+        return _databases_of(wrapped)
     if callable(value) and value is _django_atomic():
         if loaded("django.VERSION") < (4, 1):  # Older versions lack `initialized_only`.
             return []
@@ -325,15 +351,20 @@ def _begin(database: Any, exempt: Container[int]) -> tuple[sqlite_state.State | 
     """
     if _is_instance(database, _ENGINE_CONNECTION):
         usable = database.in_transaction() and not database.invalidated
-        database = usable and database.connection.dbapi_connection
-    if _is_instance(database, _SQLITE):
-        with suppress(database.ProgrammingError):  # The connection is closed.
-            state = sqlite_state.state_of(database)
-            earlier = state.unchecked_since
-            if earlier is None or not _has_writes(database, earlier, exempt):
-                state.unchecked_since = earlier = int(database.total_changes)
-            return state, earlier
-    return None, None
+        database = usable and driver_of(database.connection)
+    if not _is_open_sqlite(database):
+        return None, None
+    state = sqlite_state.state_of(database)
+    earlier = state.unchecked_since
+    if earlier is None or not _has_writes(database, earlier, exempt):
+        state.unchecked_since = earlier = sqlite_state.total_changes(database)
+    return state, earlier
+
+
+def record_baselines(connections: Iterable[object]) -> None:
+    """Record the state before the work, for connections that a check's `find_at_end` may return."""
+    for each in connections:
+        _begin(each, ())
 
 
 def count_all_changes(values: Iterable[object]) -> None:
@@ -349,7 +380,7 @@ def _begin_late(
     connection: Any, exempt: Container[int]
 ) -> tuple[sqlite_state.State | None, int | None]:
     """Like `_begin()`, but for a connection found only after the work on the item has ended."""
-    if not _is_instance(connection, _SQLITE):
+    if not _is_instance(connection, _ANY_SQLITE):
         return None, None
     state = sqlite_state.state_of(connection)
     if state.unchecked_since is None and _has_writes(connection, None, exempt):
@@ -371,14 +402,14 @@ def _may_have_writes(connection: Any) -> bool:
 
 
 def _autocommits(connection: Any) -> bool:
-    return connection.isolation_level is None or connection.autocommit is True
+    if connection.isolation_level is None:
+        return True
+    # aiosqlite does not expose `autocommit`, and only the connection's own thread can read it.
+    return getattr(connection, "autocommit", None) is True
 
 
 def _is_open_sqlite(value: Any) -> bool:
-    if _is_instance(value, _SQLITE):
-        with suppress(value.ProgrammingError):  # The connection is closed.
-            return value.total_changes is not None
-    return False
+    return _is_instance(value, _ANY_SQLITE) and sqlite_state.total_changes(value) is not None
 
 
 def _has_writes(database: Any, earlier_changes: int | None, exempt: Container[int]) -> bool:
@@ -395,8 +426,10 @@ def _has_writes(database: Any, earlier_changes: int | None, exempt: Container[in
             return True
         return any(_has_writes(each, None, exempt) for each in connections_of_session(database))
     if _is_instance(database, _ENGINE_CONNECTION):
-        driver = database.in_transaction() and database.connection.dbapi_connection
+        driver = database.in_transaction() and driver_of(database.connection)
         return _has_writes(driver, earlier_changes, exempt)
+    if _is_instance(database, _AIOSQLITE):
+        return _has_aiosqlite_writes(database, earlier_changes)
     if _is_instance(database, _SQLITE):
         with suppress(database.ProgrammingError):  # The connection is closed.
             if _is_returning_rows(database) or (
@@ -404,6 +437,21 @@ def _has_writes(database: Any, earlier_changes: int | None, exempt: Container[in
             ):
                 return _writes_to_file(database)
     return is_postgres(database) and _has_postgres_writes(database)
+
+
+def _has_aiosqlite_writes(connection: Any, earlier_changes: int | None) -> bool:
+    if not _may_have_writes(connection):
+        return False
+    try:
+        check = partial(_has_writes, earlier_changes=earlier_changes, exempt=())
+        return aiosqlite_calls.call(connection, check, _SHARED_WAIT_S)
+    except TimeoutError:  # The application has abandoned a slow call, or another task has made one.
+        return bool(connection.in_transaction and connection.total_changes != earlier_changes)
+
+
+def driver_of(pooled: Any) -> Any:
+    """Return the driver's own connection object for a pooled connection of SQLAlchemy, or None."""
+    return getattr(pooled, "driver_connection", None)
 
 
 def has_unflushed_changes(session: Any) -> bool:
@@ -418,7 +466,18 @@ def is_writing(connection: Any) -> bool:
     """
     if is_postgres(connection):
         return _has_postgres_writes(connection)
-    return _in_transaction(connection) and _writes_to_file(connection)
+    if not _in_transaction(connection):
+        return False
+    if is_aiosqlite(connection):
+        return aiosqlite_calls.call(connection, is_writing, _SHARED_WAIT_S)
+    return _writes_to_file(connection)
+
+
+def can_examine(connection: object) -> bool:
+    """Return whether is_writing() can now give a reliable answer for a driver's connection."""
+    if not is_async(connection):
+        return connection_of(connection) is not None
+    return not has_other_loop() and (is_aiosqlite(connection) or postgres_state.is_free(connection))
 
 
 def is_explicitly_shared(value: object) -> bool:
@@ -426,8 +485,18 @@ def is_explicitly_shared(value: object) -> bool:
     return _is_instance(value, _SQLITE) and not sqlite_state.is_confined(value)
 
 
+def is_async(value: object) -> bool:
+    """Return whether `value` is an asynchronous connection or session."""
+    return _is_instance(value, _ASYNC)
+
+
+def is_aiosqlite(value: object) -> bool:
+    """Return whether `value` is an aiosqlite connection."""
+    return _is_instance(value, _AIOSQLITE)
+
+
 def is_postgres(value: object) -> bool:
-    """Return whether `value` is a synchronous psycopg or psycopg2 connection."""
+    """Return whether `value` is a psycopg or psycopg2 connection."""
     return _is_instance(value, _POSTGRES)
 
 

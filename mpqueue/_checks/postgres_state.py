@@ -1,6 +1,11 @@
 """Find out whether a psycopg or psycopg2 connection has uncommitted writes."""
 
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
+
+from mpqueue._util import linux
 
 _IDLE, _IN_TRANSACTION = 0, 2  # These are PQTRANS_IDLE and PQTRANS_INTRANS in libpq.
 # This query returns the current transaction's ID if the transaction has changed a table that is not
@@ -17,6 +22,7 @@ _WRITING_TRANSACTION = """
         OR mode = 'AccessExclusiveLock' AND age(pg_class.xmin) <= 0
     ) LIMIT 1
 """
+_tunneled: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
 
 
 def in_transaction(connection: Any) -> bool:
@@ -36,7 +42,7 @@ def has_psycopg2_writes(connection: Any) -> bool:
 def writing_transaction(connection: Any) -> int:
     """Return the ID of a psycopg connection's transaction if it has uncommitted writes, or 0.
 
-    The result is also 0 if another thread is using the connection. Database errors propagate.
+    The result is also 0 if other code is using the connection. Database errors propagate.
     """
     return int(_query(connection, _WRITING_TRANSACTION, _IN_TRANSACTION) or 0)
 
@@ -45,6 +51,11 @@ def outcome(connection: Any, transaction: int) -> bool | None:
     """Return whether a transaction was committed, or None if that is not known yet."""
     status = _query(connection, f"SELECT txid_status({transaction})", _IDLE, _IN_TRANSACTION)
     return {b"committed": True, b"aborted": False}.get(status)
+
+
+def is_free(connection: Any) -> bool:
+    """Return whether a blocking query can now be sent on a psycopg `AsyncConnection`."""
+    return not (connection.lock.locked() or connection.closed or _is_tunneled(connection))
 
 
 def _query(connection: Any, query: str, *statuses: int) -> bytes:
@@ -57,18 +68,39 @@ def _query(connection: Any, query: str, *statuses: int) -> bytes:
     # committed, a cursor would begin a new transaction and leave it open. That thread's later `with
     # connection.transaction():` blocks would then create only savepoints, and their writes would
     # never be committed.
-    if not connection.lock.acquire(blocking=False):
-        return b""
-    try:
-        if _status(connection) not in statuses:
+    with _unless_busy(connection) as can_query:
+        if not can_query or _status(connection) not in statuses:
             return b""
         result = connection.pgconn.exec_(query.encode())
-    finally:
-        connection.lock.release()
     if result.error_message:
         kind = connection.OperationalError if connection.closed else connection.DatabaseError
         raise kind(result.error_message.decode(errors="replace").strip())
     return bytes(result.get_value(0, 0) or b"") if result.ntuples else b""
+
+
+@contextmanager
+def _unless_busy(connection: Any) -> Iterator[bool]:
+    """Keep other code from using a connection, and yield whether a blocking query is possible."""
+    if hasattr(lock := connection.lock, "__aenter__"):
+        # No other task can run before the caller has finished, so the lock need not be acquired.
+        yield is_free(connection)
+    elif lock.acquire(blocking=False):
+        try:
+            yield True
+        finally:
+            lock.release()
+    else:
+        yield False
+
+
+def _is_tunneled(connection: Any) -> bool:
+    """Return whether this process relays a connection's traffic, as an SSH tunnel does.
+
+    The relay may run in the caller's event loop, in which case a blocking query would never finish.
+    """
+    if connection not in _tunneled:
+        _tunneled[connection] = linux.is_connected_to_self(connection.fileno())
+    return _tunneled[connection]
 
 
 def _status(connection: Any) -> int | None:

@@ -5,11 +5,43 @@ cannot close it in an `atexit` function, because Python first waits for all such
 """
 
 import threading
-from contextlib import suppress
+import weakref
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
+from mpqueue._checks import aiosqlite_calls, late_commit
 from mpqueue._pool.heap import find_instances
 from mpqueue._util.loaded import loaded_classes
+
+to_roll_back: weakref.WeakSet[Any] = weakref.WeakSet()
+"""The connections whose uncommitted writes belong only to a failed job, and must be discarded."""
+
+
+@contextmanager
+def finishing_calls(loop: Any) -> Iterator[None]:
+    """Let the pending calls of all connections finish while asyncio shuts down `loop` in the block.
+
+    Canceling a task does not stop its call. If the loop were closed before the call finished, the
+    connection's thread would fail to deliver the result, and would die.
+    """
+
+    async def wait_at_shutdown() -> AsyncIterator[None]:
+        try:
+            yield
+        finally:  # asyncio closes generators after it has canceled the tasks.
+            for connection in _running().values():
+                with suppress(TimeoutError, ValueError):  # The connection has been closed.
+                    aiosqlite_calls.call(connection, lambda _: None)
+
+    def start() -> None:
+        # asyncio tracks a generator only if its first step is requested in the running loop.
+        next(generator.__anext__().__await__(), None)
+
+    generator = wait_at_shutdown()
+    if loaded_classes("aiosqlite.Connection") and not loop.is_closed():
+        loop.call_soon(start)
+    yield
 
 
 def close_after_other_threads() -> list[str]:
@@ -19,14 +51,17 @@ def close_after_other_threads() -> list[str]:
     the caller has waited for all non-daemon threads.
     """
     failures: list[str] = []
-    if kind := loaded_classes("aiosqlite.Connection"):
-        found = find_instances(lambda each: issubclass(each, kind))
-        # Before aiosqlite 0.22, a connection is its own thread.
-        by_thread = {getattr(each, "_thread", each): each for each in found}
-        running = {t: by_thread[t] for t in _waited_for() if t in by_thread}
-        if running:
-            threading.Thread(target=_close, args=(running, failures), name="mpqueue-close").start()
+    if running := _running():
+        threading.Thread(target=_close, args=(running, failures), name="mpqueue-close").start()
     return failures
+
+
+def _running() -> dict[threading.Thread, Any]:
+    """Return the connections whose non-daemon threads are running, by thread."""
+    kind = loaded_classes("aiosqlite.Connection")
+    found = find_instances(lambda each: issubclass(each, kind)) if kind else []
+    by_thread = {aiosqlite_calls.thread_of(each): each for each in found}
+    return {thread: by_thread[thread] for thread in _waited_for() if thread in by_thread}
 
 
 def _waited_for() -> set[threading.Thread]:
@@ -38,17 +73,15 @@ def _waited_for() -> set[threading.Thread]:
 def _close(connections: dict[threading.Thread, Any], failures: list[str]) -> None:
     import asyncio
 
-    from mpqueue._util.sqlite_locks import process_has_write_lock
-
     while others := _waited_for() - connections.keys():
         others.pop().join()
     for connection in connections.values():
         try:
-            with suppress(ValueError):  # Another thread has closed the connection.
-                # `in_transaction` alone does not prove that there are writes. With
-                # `autocommit=False`, a transaction is always open, so check for a write lock too.
-                if connection.in_transaction and process_has_write_lock():
-                    failures.append("an aiosqlite connection had uncommitted writes")
-                asyncio.run(connection.close())
+            # Unlike close(), call() raises instead of waiting forever if the thread has died.
+            has_writes = aiosqlite_calls.call(connection, late_commit.is_writing)
+            if has_writes and connection not in to_roll_back:
+                failures.append("an aiosqlite connection had uncommitted writes")
+            asyncio.run(connection.close())
         except Exception as error:
-            failures.append(f"it could not close an aiosqlite connection: {error}")
+            if connection._connection is not None:  # Otherwise, another thread has closed it.
+                failures.append(f"it could not close an aiosqlite connection: {error}")

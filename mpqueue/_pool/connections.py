@@ -25,6 +25,7 @@ from contextlib import suppress
 from typing import Any
 
 from mpqueue._checks import late_commit, resources
+from mpqueue._pool import aiosqlite_threads
 from mpqueue._pool.sqlalchemy_sessions import JobSessions, open_sessions
 from mpqueue._util.loaded import loaded_classes
 from mpqueue.exceptions import UnsettledItem
@@ -88,11 +89,16 @@ def _first_database_error(error: BaseException | None, seen: set[int]) -> object
 
 
 class HandlerConnections:
-    """The connections on which a worker's handler executes SQL."""
+    """The connections on which a worker's handler executes SQL.
 
-    def __init__(self, handler: object, run_tasks: late_commit.RunTasks) -> None:
+    `is_loop_idle` returns whether the worker has an event loop, and no task can run between jobs.
+    """
+
+    def __init__(
+        self, handler: object, run_tasks: late_commit.RunTasks, is_loop_idle: Callable[[], bool]
+    ) -> None:
         self._look_up = resources.handler_connections(handler, self._on_import)
-        self._run_tasks = run_tasks
+        self._run_tasks, self._is_loop_idle = run_tasks, is_loop_idle
         # The id() of each connection that was checked in every successful job, or None before the
         # first one. Only these connections are known to have no uncommitted writes of acked jobs.
         self._always_checked: set[int] | None = None
@@ -117,7 +123,13 @@ class HandlerConnections:
             earlier = self._always_checked
             self._always_checked = checked if earlier is None else checked & earlier
 
-        check = late_commit.commit_check(find(), find_at_end=find, run_tasks=self._run_tasks)
+        # The job may start a background task. Decide only after the job whether an asynchronous
+        # connection can be checked.
+        found = self._checkable()
+        late_commit.record_baselines(filter(late_commit.is_async, found))
+        found = [each for each in found if not late_commit.is_async(each)]
+        checked.update(map(id, found))
+        check = late_commit.commit_check(found, find_at_end=find, run_tasks=self._run_tasks)
         return finish
 
     def refuse_session_writes(self) -> None:
@@ -134,15 +146,14 @@ class HandlerConnections:
         A connection is ignored unless it was checked for uncommitted writes after every successful
         job. Its transaction could otherwise also contain the writes of acked jobs.
         """
-        if self._sessions.must_roll_back():
-            return True
-        # Return False if examining a connection raises. The transaction of a broken connection has
-        # already been rolled back.
+        writing = self._sessions.drivers() if (needed := self._sessions.must_roll_back()) else []
+        # Ignore errors. The transaction of a broken connection has already been rolled back.
         with suppress(Exception):
             checked = self._always_checked
             safe = (each for each in self._checkable() if checked is None or id(each) in checked)
-            return any(map(late_commit.is_writing, safe))
-        return False
+            writing += filter(late_commit.is_writing, safe)
+        aiosqlite_threads.to_roll_back.update(filter(late_commit.is_aiosqlite, writing))
+        return needed or bool(writing)
 
     def _on_import(self, connections: list[object]) -> None:
         # The earlier jobs did not need to check these connections, because they had not imported
@@ -152,7 +163,7 @@ class HandlerConnections:
 
     def _checkable(self) -> list[object]:
         found = (each for each in self._look_up() if each is not None) if self._look_up else ()
-        return late_commit.job_connections(found)
+        return late_commit.job_connections(found, self._is_loop_idle)
 
 
 def free_discarded_connections() -> None:

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from subprocess import CalledProcessError
 from typing import TYPE_CHECKING, Any
 
-from mpqueue._checks import background_work, uncommitted
+from mpqueue._checks import background_work, call_stack, uncommitted
 from mpqueue._core import retries, stdlib_compat
 from mpqueue._pool import (
     aiosqlite_threads,
@@ -126,7 +126,7 @@ def _serve(
             step = "load the handler"
             handler = _resolve(application.handler)
             _check_handler(handler)
-            databases = connections.HandlerConnections(handler, loop.run_tasks)
+            databases = connections.HandlerConnections(handler, loop.run_tasks, loop.is_idle)
         except BaseException as error:
             name = application.handler if "handler" in step else application.initializer
             cause = f"cannot {step} {getattr(name, '__qualname__', name)}: {_summarize(error)}"
@@ -408,6 +408,14 @@ class _Loop:
         self.run(asyncio.sleep(seconds))
         return True
 
+    def is_idle(self) -> bool:
+        """Return whether the loop exists and has no tasks, and no other thread runs a loop."""
+        if self._runner is None:
+            return False
+        import asyncio
+
+        return not (asyncio.all_tasks(self._runner.get_loop()) or call_stack.has_other_loop())
+
     def run_until_readable(self, descriptor: int) -> None:
         """Run background tasks until `descriptor` is readable. Do nothing if there is no loop.
 
@@ -443,7 +451,8 @@ class _Loop:
     def close(self) -> None:
         """Close the event loop."""
         if self._runner is not None:
-            self._runner.close()
+            with aiosqlite_threads.finishing_calls(self._runner.get_loop()):
+                self._runner.close()
             _restore_signals()
 
 

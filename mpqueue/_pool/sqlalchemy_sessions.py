@@ -63,17 +63,18 @@ class _Transaction:
         try:
             self.is_writing = _is_writing(pooled)
         except Exception:  # The connection has failed, so any changes were not committed.
-            return self.changed_rows
+            return self.changed_rows or _includes_job(self.writers)
         # SQLite also reports a write transaction for a lock without changes. PostgreSQL's answer is
         # sufficient, unless the changes may be those of a background thread or task.
         is_conclusive = self.total_changes is None and not self.has_background_writer()
         return bool(self.is_writing) and (self.changed_rows or is_conclusive)
 
     def may_have_job_changes(self, pooled: Any) -> bool:
-        """Return whether a job has made changes, or has executed a statement that may write."""
-        if self.has_job_changes(pooled):
+        """Return whether a job holds a write lock, or may have made uncommitted changes."""
+        # A statement that failed has changed nothing, but it can leave SQLite's write lock held.
+        if self.has_job_changes(pooled) or self.is_writing:
             return True
-        return self.is_writing is not False and _includes_job(self.writers)
+        return self.is_writing is None and _includes_job(self.writers)
 
     def record_ack(self) -> None:
         """Record that a job has succeeded. has_job_changes() must have been called just before."""
@@ -82,6 +83,9 @@ class _Transaction:
             self.has_acked_changes |= bool(self.writers) or not self.has_read
         else:
             self.has_acked_changes = self.is_writing
+        if self.is_writing is False:  # Losing the connection now would lose no work of a job.
+            self.changed_rows = False
+            self.writers -= {each for each in self.writers.copy() if each.is_job}
 
 
 class JobSessions:
@@ -121,6 +125,10 @@ class JobSessions:
             each.has_acked_changes or each.has_background_writer()
             for each in self._transactions.copy().values()
         )
+
+    def drivers(self) -> list[object]:
+        """Return the driver's connection for each open transaction."""
+        return list(map(late_commit.driver_of, self._transactions.copy()))
 
     def _merge_calls(self) -> None:
         """Keep a long transaction from accumulating the executor calls of all jobs."""
@@ -242,19 +250,21 @@ def _needs_commit(connection: Any) -> bool:
 
 
 def _is_writing(pooled: Any) -> bool | None:
-    """Return whether the database reports a write transaction, or None for an unknown driver.
+    """Return whether the database reports a write transaction, or None if it cannot be asked.
 
     The executed statements alone do not show this, because a write needs no commit in autocommit
     mode or if its table is temporary.
     """
     if not pooled.is_valid:
         return False
-    driver = getattr(pooled, "dbapi_connection", None)
-    return late_commit.is_writing(driver) if late_commit.connection_of(driver) else None
+    driver = late_commit.driver_of(pooled)
+    if late_commit.is_postgres(driver) and driver.closed:
+        raise ConnectionError("the connection was lost during a transaction")
+    return late_commit.is_writing(driver) if late_commit.can_examine(driver) else None
 
 
 def _total_changes(pooled: Any) -> int | None:
-    """Return the number of rows that a sqlite3 connection has changed, or else None."""
+    """Return the number of rows that a SQLite connection has changed, or else None."""
     with suppress(Exception):  # The connection is closed, or has no such counter.
-        return int(pooled.dbapi_connection.total_changes)
+        return int(late_commit.driver_of(pooled).total_changes)
     return None

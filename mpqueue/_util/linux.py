@@ -431,6 +431,33 @@ def own_write_locks() -> Iterator[int]:
                     yield int(fields[7])
 
 
+def is_connected_to_self(descriptor: int) -> bool:
+    """Return whether the other end of a TCP or Unix socket belongs to this process."""
+    import socket
+
+    @contextlib.contextmanager
+    def borrowed(number: int) -> Iterator[socket.socket]:
+        # With SOCK_NONBLOCK, Python does not apply its default timeout, which would change the
+        # mode of the descriptor.
+        sock = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=number)
+        try:
+            yield sock
+        finally:
+            sock.detach()
+
+    with contextlib.suppress(OSError), borrowed(descriptor) as own:
+        if own.family == socket.AF_UNIX:
+            pid: int = own.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED)  # The first field.
+            return pid == os.getpid()
+        # Compare only the ports, because the two ends can see an address as IPv4 and as IPv6.
+        ports = own.getpeername()[1:2], own.getsockname()[1:2]
+        for name in os.listdir("/proc/self/fd"):
+            with contextlib.suppress(OSError, TypeError), borrowed(int(name)) as other:
+                if (other.getsockname()[1:2], other.getpeername()[1:2]) == ports:
+                    return int(name) != descriptor
+    return False
+
+
 def anonymous_file(name: str) -> int:
     """Create a file without a path, in memory, and return its descriptor."""
     # Some builds of Python, such as those of conda-forge, lack os.memfd_create().

@@ -25,7 +25,7 @@ from pool_rig import rig as rig
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("failure", "workers"), [("flush", 2), ("disconnect", 2), ("leak", 1), ("statement", 1)]
+    ("failure", "workers"), [("flush", 2), ("disconnect", 2), ("leak", 1), ("statement", 2)]
 )
 def test_only_the_bad_job_fails(rig: Rig, tmp_path: Path, failure: str, workers: int) -> None:
     import sqlalchemy as sa  # The import is too slow for the collection of tests.

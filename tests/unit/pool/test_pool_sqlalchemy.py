@@ -371,3 +371,57 @@ def test_with_insert_is_a_write_for_a_driver_that_cannot_be_queried(rig: Rig, ta
     rig.q.put_many(range(2))
     summary = rig.run(handle, processes=1, start_method="fork", max_attempts=1)
     assert (summary.done, table.numbers()) == (1, [1])
+
+
+def test_a_failed_statement_does_not_keep_the_write_lock(rig: Rig, table: Table) -> None:
+    shared = table.new_session()
+
+    def handle(number: int) -> None:
+        if number < 2:
+            shared.execute(table.insert.values(id=1, number=number))  # The second one fails.
+            shared.commit()
+        else:
+            with closing(sqlite3.connect(table.path, timeout=0)) as db, db:
+                db.execute("INSERT INTO rows (number) VALUES (2)")
+
+    rig.q.put_many(range(3))
+    summary = rig.run(handle, processes=1, start_method="fork", max_attempts=1)
+    assert (summary.done, table.numbers()) == (2, [0, 2])
+
+
+def test_a_lost_connection_prevents_the_ack_of_its_writes(rig: Rig, postgres: Backend) -> None:
+    import sqlalchemy as sa
+    from sqlalchemy.orm import Session
+
+    postgres.admin.execute(
+        "CREATE FUNCTION save() RETURNS void LANGUAGE sql AS 'INSERT INTO effects VALUES (1)'"
+    )
+    postgres.admin.commit()
+    engine = sa.create_engine("postgresql+psycopg://", creator=postgres.connect)
+    shared = Session(engine)
+
+    def handle(_: int) -> None:
+        pid = shared.scalar(sa.text("SELECT pg_backend_pid(), save()"))
+        with postgres.connect() as other:
+            other.execute("SELECT pg_terminate_backend(%s, 60000)", [pid])
+
+    rig.q.put(1)
+    assert rig.run(handle, processes=1, start_method="fork", max_attempts=1).done == 0
+
+
+def test_a_lost_connection_without_writes_fails_no_job(rig: Rig, postgres: Backend) -> None:
+    import sqlalchemy as sa
+    from sqlalchemy.orm import Session
+
+    shared = Session(sa.create_engine("postgresql+psycopg://", creator=postgres.connect))
+    pids = []
+
+    def handle(number: int) -> None:
+        if number == 0:
+            pids.append(shared.scalar(sa.text("SELECT pg_backend_pid()")))
+        elif number == 1:
+            with postgres.connect() as other:
+                other.execute("SELECT pg_terminate_backend(%s, 60000)", pids)
+
+    rig.q.put_many(range(3))
+    assert rig.run(handle, processes=1, start_method="fork", max_attempts=1).done == 3

@@ -1,0 +1,57 @@
+"""Call a function in the thread of an aiosqlite connection, without using an event loop.
+
+aiosqlite wraps a sqlite3 connection that only the connection's own thread may use. Its public
+methods are coroutines, which the synchronous code that acks an item cannot await.
+"""
+
+import math
+import threading
+from collections.abc import Callable
+from typing import Any, Self
+
+from mpqueue._util.deadlines import monotonic
+
+_POLL_S = 0.05
+
+
+class _Reply:
+    """Acts as the future of one call and as that future's event loop."""
+
+    def __init__(self) -> None:
+        self.is_ready = threading.Event()
+        self.outcome: Any = None
+
+    def get_loop(self) -> Self:
+        return self
+
+    def call_soon_threadsafe(self, _setter: object, _future: object, outcome: object) -> None:
+        self.outcome = outcome
+        self.is_ready.set()
+
+
+def thread_of(connection: Any) -> threading.Thread:
+    """Return the thread of an aiosqlite connection."""
+    # Before aiosqlite 0.22, a connection is its own thread.
+    thread: threading.Thread = getattr(connection, "_thread", connection)
+    return thread
+
+
+def call[T](connection: Any, function: Callable[[Any], T], timeout: float = math.inf) -> T:
+    """Pass the underlying sqlite3 connection to `function`, and return the result.
+
+    The function runs after the calls that are already pending, and its exceptions propagate.
+
+    Raises:
+        TimeoutError: The function did not finish in `timeout` seconds, or the thread has ended.
+    """
+    reply, deadline, thread = _Reply(), monotonic() + timeout, thread_of(connection)
+    connection._tx.put_nowait((reply, lambda: function(connection._conn)))
+    while not reply.is_ready.wait(_POLL_S):
+        if not thread.is_alive():
+            raise TimeoutError("the thread of the aiosqlite connection has ended")
+        if monotonic() > deadline:
+            raise TimeoutError(f"the aiosqlite connection was busy for {timeout} seconds")
+    if isinstance(reply.outcome, BaseException):
+        raise reply.outcome
+    result: T = reply.outcome
+    return result
