@@ -27,7 +27,7 @@ from functools import wraps
 from types import FrameType
 from typing import Any, cast
 
-from mpqueue._checks import executors, unawaited
+from mpqueue._checks import executors, system_commands, unawaited
 from mpqueue._native import interrupts, note_signal, signals_handled
 
 _set_handler, _get_handler = _signal.signal, _signal.getsignal
@@ -183,11 +183,12 @@ def watch(number: int) -> bool:
 
     Only the main thread can wrap the current handler. Other threads get ValueError.
 
-    This function also installs the hooks of the modules `executors` and `unawaited`.
+    This function also installs the hooks of `executors`, `system_commands` and `unawaited`.
     """
     # After a signal, the main thread may end or shut its executors down. The executors then reject
     # the work of the other threads, so start to record such rejections too.
     executors.watch(was_signaled)
+    system_commands.watch()
     # The check for a missing `await` is unrelated to signals. It is installed here because every
     # kind of consumer calls this function before its first ack.
     unawaited.watch()

@@ -42,6 +42,7 @@ _KEEP_SECONDS = 10.0
 # The key under which `_Puts` records an async put method that was called without `await`. Such a
 # put never runs, so its entry prevents the ack even if the application catches the TypeError.
 _DISCARDED = 1
+_COMMAND = 2  # The key under which `_Puts` records an interrupted call of os.system().
 # The result of `_Puts.state()` for an unfinished put that can never finish, because its batch or
 # coroutine was freed.
 _ABANDONED = object()
@@ -49,6 +50,10 @@ _ABANDONED = object()
 _UNCOMMITTED = "appended to a batch that is not committed", "Commit the batch"
 _IN_TRANSACTION = "called Outbox.add() in a transaction that is still open", "Commit it"
 _NOT_AWAITED = "called AsyncQueue.put() or put_many() without awaiting it", "Await the put"
+_INTERRUPTED = (
+    "ignored that Ctrl-C or another signal interrupted a command in os.system()",
+    "Check the command's exit status, for example with subprocess.run(check=True),",
+)
 _FAILED = "ran a put in a task that failed, and did not retrieve the exception", "Await the task"
 
 
@@ -298,6 +303,11 @@ def record_row(connection_id: int, is_uncommitted: Callable[[], bool]) -> None:
     `connection_id` is the id() of the database connection.
     """
     _record(connection_id, is_uncommitted, _IN_TRANSACTION)
+
+
+def record_interrupted_command() -> None:
+    """Prevent the ack of the caller's item, because a signal has killed one of its commands."""
+    _record(_COMMAND, lambda: _ABANDONED, _INTERRUPTED)
 
 
 def before_ack(frame: FrameType, actions: Sequence[Callable[[], None]]) -> None:

@@ -28,10 +28,10 @@ from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType
 from typing import Any, TypeGuard
 
 from mpqueue._native import has_value
-from mpqueue._pool import compressed, stray_errors
+from mpqueue._pool import stray_errors
 from mpqueue._pool.deleted_files import DeletionCheck
 from mpqueue._pool.heap import NewObjects, RepeatedSearch, find_instances
-from mpqueue._util import linux, readiness
+from mpqueue._util import compressed, linux, readiness
 from mpqueue.exceptions import Reject
 
 _BUFFERED = (io.BufferedWriter, io.BufferedRandom)

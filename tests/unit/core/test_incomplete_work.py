@@ -1,0 +1,112 @@
+"""An item is not acked while its compressed output is open, or after Ctrl-C ended its command."""
+
+import bz2
+import contextlib
+import csv
+import gzip
+import io
+import lzma
+import os
+import pickle
+import sys
+import zipfile
+from collections.abc import Iterator
+from compression import zstd
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mpqueue
+
+
+@pytest.fixture
+def q(tmp_path: Path) -> Iterator[mpqueue.Queue[bytes]]:
+    with mpqueue.Queue(tmp_path / "q") as queue:
+        queue.put(b"job")
+        yield queue
+
+
+def refusal(text: str) -> Any:
+    return pytest.raises(mpqueue.UnsettledItem, match=text)
+
+
+@pytest.mark.parametrize("module", [gzip, bz2, lzma, zstd])
+@pytest.mark.parametrize("mode", ["wb", "at"])
+def test_an_open_compressed_file_prevents_the_ack(
+    q: Any, tmp_path: Path, module: Any, mode: str
+) -> None:
+    with module.open(tmp_path / "out", mode) as file, q.consumer() as consumer:
+        item = consumer.reserve()
+        with refusal("out', which is incomplete until it is closed"), item:
+            file.write(item.value if mode == "wb" else "text")
+    assert len(q) == 1
+
+
+def test_an_open_archive_prevents_the_ack(q: Any, tmp_path: Path) -> None:
+    with zipfile.ZipFile(tmp_path / "out", "w") as archive, q.consumer() as consumer:
+        item = consumer.reserve()
+        with refusal("zip file"), item:
+            archive.writestr("name", item.value)
+    assert len(q) == 1
+
+
+def test_task_done_refuses_rows_in_an_open_compressed_file(q: Any, tmp_path: Path) -> None:
+    with gzip.open(tmp_path / "out", "wt") as file:
+        writer = csv.writer(file)
+        writer.writerow([q.get()])
+        with refusal("gzip file"):
+            q.task_done()
+    q.task_done()
+    assert len(q) == 0
+
+
+@pytest.mark.parametrize("how", ["closed", "rotated", "memory", "pipe", "explicit"])
+def test_other_uses_of_a_compressed_file_allow_the_ack(q: Any, tmp_path: Path, how: str) -> None:
+    reader, writer = os.pipe()
+    with open(reader), open(writer, "wb") as pipe, q.consumer() as consumer:
+        file = gzip.open({"memory": io.BytesIO(), "pipe": pipe}.get(how, tmp_path / "out"), "wt")
+        with consumer.reserve() as item:
+            file.write("text")
+            if how in ("closed", "rotated"):
+                file.close()
+            if how == "rotated":
+                file = gzip.open(tmp_path / "next", "wt")
+            if how == "explicit":
+                item.ack()
+        file.close()
+    assert len(q) == 0
+
+
+def test_a_file_whose_errors_are_ignored_allows_the_ack(q: Any, tmp_path: Path) -> None:
+    with gzip.open(tmp_path / "out", "wt") as log, q.consumer() as consumer:
+        item = consumer.reserve()
+        with item:
+            try:  # noqa: SIM105
+                log.write("text")
+            except OSError:
+                pass
+    assert len(q) == 0
+
+
+# The test runner may have been started with SIGINT ignored, which a shell cannot undo.
+INTERRUPTED = f"{sys.executable} -c 'import signal as s; s.signal(2, s.SIG_DFL); s.raise_signal(2)'"
+
+
+@pytest.mark.parametrize(
+    ("command", "left"),
+    [(f"exec {INTERRUPTED}", 1), (f"{INTERRUPTED}; exit $?", 1), ("true", 0), ("false", 0)],
+    ids=["direct", "shell", "success", "failure"],
+)
+def test_an_interrupted_command_prevents_the_ack(q: Any, command: str, left: int) -> None:
+    expected = refusal("os.system") if left else contextlib.nullcontext()
+    with q.consumer() as consumer, expected, consumer.reserve():
+        os.system(command)
+    assert len(q) == left
+
+
+def test_code_that_reads_the_status_of_a_command_decides_about_the_ack(q: Any) -> None:
+    with q.consumer() as consumer, consumer.reserve():
+        assert os.system(INTERRUPTED) != 0
+    assert len(q) == 0
+    assert pickle.loads(pickle.dumps(os.system)) is os.system
