@@ -1,8 +1,4 @@
-"""Entry point for `mpqueue` and `python -m mpqueue`.
-
-Importing this module installs process-wide SIGINT and SIGTERM handlers, so library code must not
-import it. The handlers exit without a traceback if a signal arrives during startup or shutdown.
-"""
+"""Entry point for `mpqueue` and `python -m mpqueue`."""
 
 import _signal  # The `signal` wrapper imports `enum`, which would delay installing the handlers.
 import os
@@ -13,13 +9,14 @@ def _exit_now(number: int, frame: object) -> None:
     os._exit(128 + number)
 
 
-for _number in (_signal.SIGINT, _signal.SIGTERM):
-    if _signal.getsignal(_number) != _signal.SIG_IGN:  # Shells ignore SIGINT for background jobs.
-        _signal.signal(_number, _exit_now)
-
-
 def main() -> int:
     """Run the command line and return its exit code."""
+    # Exit without a traceback if a signal arrives during startup or shutdown. Importing this module
+    # must not install the handlers, because multiprocessing imports it in the processes that jobs
+    # start. A Python handler would keep terminate() from stopping a process that is running C code.
+    for number in (_signal.SIGINT, _signal.SIGTERM):
+        if _signal.getsignal(number) != _signal.SIG_IGN:  # Shells ignore SIGINT in background jobs.
+            _signal.signal(number, _exit_now)
     _open_missing()
     from mpqueue import cli
     from mpqueue.cli.support import streams

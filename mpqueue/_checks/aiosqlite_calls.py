@@ -2,6 +2,9 @@
 
 aiosqlite wraps a sqlite3 connection that only the connection's own thread may use. Its public
 methods are coroutines, which the synchronous code that acks an item cannot await.
+
+Other threads must not even read `in_transaction` or `total_changes`. While a query runs, recent
+versions of SQLite make them wait with the GIL held, which deadlocks a query that calls Python.
 """
 
 import math
@@ -19,6 +22,7 @@ class _Reply:
 
     def __init__(self) -> None:
         self.is_ready = threading.Event()
+        self.is_abandoned = False
         self.outcome: Any = None
 
     def get_loop(self) -> Self:
@@ -36,6 +40,20 @@ def thread_of(connection: Any) -> threading.Thread:
     return thread
 
 
+def is_open(connection: Any) -> bool:
+    """Return whether an aiosqlite connection has been opened and not closed."""
+    return connection._connection is not None
+
+
+def start(connection: Any, function: Callable[[Any], object]) -> _Reply:
+    """Like call(), but do not wait for the function."""
+    # The thread keeps its last call. That call must not refer to `connection`, because freeing an
+    # unclosed connection is what stops the thread.
+    reply, inner = _Reply(), connection._connection
+    connection._tx.put_nowait((reply, lambda: reply.is_abandoned or function(inner)))
+    return reply
+
+
 def call[T](connection: Any, function: Callable[[Any], T], timeout: float = math.inf) -> T:
     """Pass the underlying sqlite3 connection to `function`, and return the result.
 
@@ -44,12 +62,12 @@ def call[T](connection: Any, function: Callable[[Any], T], timeout: float = math
     Raises:
         TimeoutError: The function did not finish in `timeout` seconds, or the thread has ended.
     """
-    reply, deadline, thread = _Reply(), monotonic() + timeout, thread_of(connection)
-    connection._tx.put_nowait((reply, lambda: function(connection._conn)))
+    reply, deadline = start(connection, function), monotonic() + timeout
     while not reply.is_ready.wait(_POLL_S):
-        if not thread.is_alive():
+        if not thread_of(connection).is_alive():
             raise TimeoutError("the thread of the aiosqlite connection has ended")
         if monotonic() > deadline:
+            reply.is_abandoned = True
             raise TimeoutError(f"the aiosqlite connection was busy for {timeout} seconds")
     if isinstance(reply.outcome, BaseException):
         raise reply.outcome

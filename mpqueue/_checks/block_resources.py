@@ -10,7 +10,7 @@ from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from types import CodeType, FrameType
 
 from mpqueue._checks import (
@@ -224,16 +224,20 @@ def _entered_before_item(frame: FrameType, block: _Block) -> list[object]:
     `db`. That connection is returned only if the block executes SQL on it and it was not opened
     with `check_same_thread=False`.
 
-    Entering an asynchronous connection or session does not make its transaction the current task's
-    own. It is returned only if that is explicit, as in `async with db.transaction():`.
+    An asynchronous connection or session is returned only if a statement begins a transaction on
+    it, as in `async with db.transaction():` or `async with engine.begin() as db:`.
     """
     own = list(takewhile(lambda name: not _is_item(frame, name), block.own))
     names, values = _used_by(frame, block).connections, []
     used = {id(late_commit.connection_of(source.look_up(frame, name))) for name in names}
+    # late_commit.names_in() lists the variable of `engine.begin() as db` just before the method.
+    begun = {name for name, after in pairwise(block.outer + own) if after.endswith(".begin")}
+    begun &= block.opened
     for name in (entered := dict.fromkeys(block.outer + own)):
         value = source.look_up(frame, name)
         if late_commit.is_async(value):
-            values += [value] if entered.keys() & {f"{name}.begin", f"{name}.transaction"} else []
+            if name in begun or entered.keys() & {f"{name}.begin", f"{name}.transaction"}:
+                values.append(value)
             continue
         is_opened = name in block.opened and late_commit.connection_of(value) is not None
         if not is_opened or (id(value) in used and not late_commit.is_explicitly_shared(value)):

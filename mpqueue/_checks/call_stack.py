@@ -300,8 +300,9 @@ def is_only_task() -> bool:
 
 def has_other_loop() -> bool:
     """Return whether another thread appears to be running an asyncio event loop."""
-    for thread, innermost in sys._current_frames().items():
-        frame: FrameType | None = innermost if thread != threading.get_ident() else None
+    frames: dict[int, Any] = sys._current_frames()
+    del frames[threading.get_ident()]  # A reference to this function's frame would form a cycle.
+    for frame in frames.values():
         while frame:
             if (
                 frame.f_code.co_qualname in _LOOP_RUNNERS

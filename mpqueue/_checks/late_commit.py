@@ -40,7 +40,6 @@ _SHARED_WAIT_S, _SHARED_POLL_S = 1.0, 0.002
 _EXECUTE_METHODS = "cursor", "execute", "executemany", "execute_fetchall", "execute_insert"
 _SQLITE = ("sqlite3.Connection",)
 _AIOSQLITE = ("aiosqlite.Connection",)
-_ANY_SQLITE = _SQLITE + _AIOSQLITE
 _PSYCOPG = "psycopg.Connection", "psycopg.AsyncConnection"
 _POSTGRES = *_PSYCOPG, "psycopg2.extensions.connection"
 _ENGINE_CONNECTION = ("sqlalchemy.engine.Connection",)
@@ -112,7 +111,7 @@ def unshared(values: Iterable[object]) -> list[object]:
 def _is_confined(value: object) -> bool:
     """Return whether only the calling thread can use the connection that `value` stands for."""
     if is_async(value):
-        return bool(running_loop()) and not has_other_loop()
+        return bool(running_loop())  # Other event loops are looked for later, because that is slow.
     if _is_instance(value, _PEEWEE):
         return bool(getattr(getattr(value, "obj", value), "thread_safe", False))
     return value is _django_atomic() or (_is_open_sqlite(value) and sqlite_state.is_confined(value))
@@ -162,7 +161,7 @@ def connection_of(value: Any) -> object:
         return value.connection
     if _is_instance(value, ("aiosqlite.Cursor",)):
         return value._conn
-    return value if _is_instance(value, _ANY_SQLITE + _POSTGRES) else None
+    return value if _is_instance(value, _SQLITE + _AIOSQLITE + _POSTGRES) else None
 
 
 def connections_in_caller(code: CodeType, names: list[str]) -> list[object]:
@@ -207,8 +206,8 @@ def commit_check(
         find_at_end: Returns the driver connections when the work has ended. The work may have
             opened some of them.
         run_tasks: Lets the tasks of an event loop that is not running end their transactions.
-        always: Like `values`, but checked even if another asyncio task or event loop starts during
-            the work. The `values` are skipped in that case, because they may have become shared.
+        always: Like `values`, but checked even if other asyncio tasks exist when the work ends. The
+            `values` are skipped in that case, because those tasks may share them.
     """
     required = {id(each): each for value in always for each in _databases_of(value)}
     others = {id(each): each for value in values for each in _databases_of(value)}
@@ -216,7 +215,7 @@ def commit_check(
     in_loop = bool(others and running_loop())
     # Use weak references. If the block fails, check() stays registered although it never runs, and
     # it must not keep a connection and its locks alive.
-    watched = [(_weak_reference(each), _begin(each, exempt)) for each in databases]
+    watched = [(_weak_reference(each), _begin(each, exempt, may_ack)) for each in databases]
 
     def forget() -> None:
         for _, (state, _) in watched:
@@ -228,7 +227,7 @@ def commit_check(
             if not any(reference() is each for reference, _ in watched):
                 watched.append((_weak_reference(each), _begin_late(each, exempt)))
         found = ((reference(), changes) for reference, (_, changes) in watched)
-        if in_loop and (not is_only_task() or has_other_loop()):
+        if in_loop and not is_only_task():
             found = ((each, changes) for each, changes in found if id(each) in required_ids)
         if any(_keeps_writes(each, changes, exempt, run_tasks) for each, changes in found):
             raise UnsettledItem(
@@ -338,12 +337,14 @@ def _databases_of(value: object) -> list[Any]:
     return [value] if _is_instance(value, _DATABASES) else []
 
 
-def _begin(database: Any, exempt: Container[int]) -> tuple[sqlite_state.State | None, int | None]:
+def _begin(
+    database: Any, exempt: Container[int], may_ack: bool = False
+) -> tuple[sqlite_state.State | None, int | None]:
     """Record a SQLite connection's `total_changes` before the work on an item begins.
 
     Return the connection's `sqlite_state.State` and a baseline, which is normally the current
     `total_changes`. The check at the end of the work considers only the changes made since that
-    baseline. Return (None, None) for any other kind of database.
+    baseline. Return (None, None) for any other kind of database, including aiosqlite.
 
     If a failed attempt has left uncommitted rows, keep the baseline from before that attempt.
     Otherwise, a retry that uses INSERT OR IGNORE would change nothing, and its item would be acked
@@ -352,13 +353,20 @@ def _begin(database: Any, exempt: Container[int]) -> tuple[sqlite_state.State | 
     if _is_instance(database, _ENGINE_CONNECTION):
         usable = database.in_transaction() and not database.invalidated
         database = usable and driver_of(database.connection)
+    if is_aiosqlite(database) and aiosqlite_calls.is_open(database):
+        # The connection's thread records the baseline before it runs the statements of the work.
+        aiosqlite_calls.start(database, _reset_baseline if may_ack else partial(_begin, exempt=()))
     if not _is_open_sqlite(database):
         return None, None
     state = sqlite_state.state_of(database)
     earlier = state.unchecked_since
     if earlier is None or not _has_writes(database, earlier, exempt):
-        state.unchecked_since = earlier = sqlite_state.total_changes(database)
+        state.unchecked_since = earlier = int(database.total_changes)
     return state, earlier
+
+
+def _reset_baseline(connection: Any) -> None:
+    sqlite_state.state_of(connection).unchecked_since = connection.total_changes
 
 
 def record_baselines(connections: Iterable[object]) -> None:
@@ -380,7 +388,7 @@ def _begin_late(
     connection: Any, exempt: Container[int]
 ) -> tuple[sqlite_state.State | None, int | None]:
     """Like `_begin()`, but for a connection found only after the work on the item has ended."""
-    if not _is_instance(connection, _ANY_SQLITE):
+    if not _is_instance(connection, _SQLITE):
         return None, None
     state = sqlite_state.state_of(connection)
     if state.unchecked_since is None and _has_writes(connection, None, exempt):
@@ -398,18 +406,20 @@ def _in_transaction(connection: Any) -> bool:
 
 
 def _may_have_writes(connection: Any) -> bool:
+    if is_aiosqlite(connection):
+        return aiosqlite_calls.is_open(connection)
     return _in_transaction(connection) or (_is_open_sqlite(connection) and _autocommits(connection))
 
 
 def _autocommits(connection: Any) -> bool:
-    if connection.isolation_level is None:
-        return True
-    # aiosqlite does not expose `autocommit`, and only the connection's own thread can read it.
-    return getattr(connection, "autocommit", None) is True
+    return connection.isolation_level is None or connection.autocommit is True
 
 
 def _is_open_sqlite(value: Any) -> bool:
-    return _is_instance(value, _ANY_SQLITE) and sqlite_state.total_changes(value) is not None
+    if _is_instance(value, _SQLITE):
+        with suppress(value.ProgrammingError):  # The connection is closed.
+            return value.total_changes is not None
+    return False
 
 
 def _has_writes(database: Any, earlier_changes: int | None, exempt: Container[int]) -> bool:
@@ -426,10 +436,12 @@ def _has_writes(database: Any, earlier_changes: int | None, exempt: Container[in
             return True
         return any(_has_writes(each, None, exempt) for each in connections_of_session(database))
     if _is_instance(database, _ENGINE_CONNECTION):
+        if database.invalidated and database.dialect.is_async:  # As after a canceled query.
+            return False
         driver = database.in_transaction() and driver_of(database.connection)
         return _has_writes(driver, earlier_changes, exempt)
     if _is_instance(database, _AIOSQLITE):
-        return _has_aiosqlite_writes(database, earlier_changes)
+        return _has_aiosqlite_writes(database) and not has_other_loop()
     if _is_instance(database, _SQLITE):
         with suppress(database.ProgrammingError):  # The connection is closed.
             if _is_returning_rows(database) or (
@@ -439,14 +451,19 @@ def _has_writes(database: Any, earlier_changes: int | None, exempt: Container[in
     return is_postgres(database) and _has_postgres_writes(database)
 
 
-def _has_aiosqlite_writes(connection: Any, earlier_changes: int | None) -> bool:
-    if not _may_have_writes(connection):
-        return False
-    try:
-        check = partial(_has_writes, earlier_changes=earlier_changes, exempt=())
-        return aiosqlite_calls.call(connection, check, _SHARED_WAIT_S)
-    except TimeoutError:  # The application has abandoned a slow call, or another task has made one.
-        return bool(connection.in_transaction and connection.total_changes != earlier_changes)
+def _has_aiosqlite_writes(connection: Any) -> bool:
+    """Check an aiosqlite connection in its own thread. Return False if that thread stays busy."""
+
+    def check(inner: Any) -> bool:
+        state, changes = _begin_late(inner, ())
+        if not (has_writes := _has_writes(inner, changes, ())) and state:
+            state.unchecked_since = None
+        return has_writes
+
+    if aiosqlite_calls.is_open(connection):
+        with suppress(TimeoutError):  # The thread is still running a canceled query.
+            return aiosqlite_calls.call(connection, check, _SHARED_WAIT_S)
+    return False
 
 
 def driver_of(pooled: Any) -> Any:
@@ -466,18 +483,17 @@ def is_writing(connection: Any) -> bool:
     """
     if is_postgres(connection):
         return _has_postgres_writes(connection)
-    if not _in_transaction(connection):
-        return False
     if is_aiosqlite(connection):
-        return aiosqlite_calls.call(connection, is_writing, _SHARED_WAIT_S)
-    return _writes_to_file(connection)
+        is_open = aiosqlite_calls.is_open(connection)
+        return is_open and aiosqlite_calls.call(connection, is_writing, _SHARED_WAIT_S)
+    return _in_transaction(connection) and _writes_to_file(connection)
 
 
 def can_examine(connection: object) -> bool:
     """Return whether is_writing() can now give a reliable answer for a driver's connection."""
-    if not is_async(connection):
-        return connection_of(connection) is not None
-    return not has_other_loop() and (is_aiosqlite(connection) or postgres_state.is_free(connection))
+    if is_async(connection) and is_postgres(connection):
+        return postgres_state.is_free(connection)
+    return connection_of(connection) is not None
 
 
 def is_explicitly_shared(value: object) -> bool:

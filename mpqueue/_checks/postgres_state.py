@@ -1,10 +1,10 @@
 """Find out whether a psycopg or psycopg2 connection has uncommitted writes."""
 
-import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from mpqueue._checks.call_stack import has_other_loop
 from mpqueue._util import linux
 
 _IDLE, _IN_TRANSACTION = 0, 2  # These are PQTRANS_IDLE and PQTRANS_INTRANS in libpq.
@@ -22,7 +22,7 @@ _WRITING_TRANSACTION = """
         OR mode = 'AccessExclusiveLock' AND age(pg_class.xmin) <= 0
     ) LIMIT 1
 """
-_tunneled: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
+_tunneled: dict[tuple[bytes, bytes], bool] = {}  # The results of _is_tunneled(), by host and port.
 
 
 def in_transaction(connection: Any) -> bool:
@@ -55,7 +55,9 @@ def outcome(connection: Any, transaction: int) -> bool | None:
 
 def is_free(connection: Any) -> bool:
     """Return whether a blocking query can now be sent on a psycopg `AsyncConnection`."""
-    return not (connection.lock.locked() or connection.closed or _is_tunneled(connection))
+    if connection.lock.locked() or connection.closed:
+        return False
+    return not (has_other_loop() or _is_tunneled(connection))
 
 
 def _query(connection: Any, query: str, *statuses: int) -> bytes:
@@ -64,6 +66,8 @@ def _query(connection: Any, query: str, *statuses: int) -> bytes:
     The query runs only if the psycopg connection is not in use and its transaction status is one of
     `statuses`.
     """
+    if _status(connection) not in statuses:  # Avoid the cost of _unless_busy() in the usual case.
+        return b""
     # Send the query through libpq instead of a psycopg cursor. If another thread had just
     # committed, a cursor would begin a new transaction and leave it open. That thread's later `with
     # connection.transaction():` blocks would then create only savepoints, and their writes would
@@ -80,7 +84,7 @@ def _query(connection: Any, query: str, *statuses: int) -> bytes:
 
 @contextmanager
 def _unless_busy(connection: Any) -> Iterator[bool]:
-    """Keep other code from using a connection, and yield whether a blocking query is possible."""
+    """Yield whether a blocking query is possible. If so, no other code uses the connection now."""
     if hasattr(lock := connection.lock, "__aenter__"):
         # No other task can run before the caller has finished, so the lock need not be acquired.
         yield is_free(connection)
@@ -98,9 +102,9 @@ def _is_tunneled(connection: Any) -> bool:
 
     The relay may run in the caller's event loop, in which case a blocking query would never finish.
     """
-    if connection not in _tunneled:
-        _tunneled[connection] = linux.is_connected_to_self(connection.fileno())
-    return _tunneled[connection]
+    if (server := (connection.pgconn.host, connection.pgconn.port)) not in _tunneled:
+        _tunneled[server] = linux.is_connected_to_self(connection.fileno())
+    return _tunneled[server]
 
 
 def _status(connection: Any) -> int | None:

@@ -1,4 +1,4 @@
-"""Find the database connections that a function opens and gives to no other thread or task.
+"""Find the SQLite connections that a function opens and gives to no other thread or task.
 
 The uncommitted writes of such a *private* connection can only be those of the function itself.
 """
@@ -9,16 +9,16 @@ from types import CodeType
 
 from mpqueue._checks import source
 
-# In `with pool.connection() as db:` or `with engine.begin() as db:`, no other code gets the same
-# connection before the statement ends. The same is true of a session.
-_LENDING_CALLS = "connect", "connection", "begin", "session"
+# The application's own functions may return one connection to several callers. PostgreSQL is
+# omitted because its check is a blocking query, which would hold up the other tasks of a loop.
+_OPENERS = "sqlite3.connect", "aiosqlite.connect"
 
 
 def names_in(code: CodeType, function: ast.AST, block: ast.With) -> set[str]:
     """Return the local variables of a function that may refer to private connections.
 
-    Each assignment to such a variable opens a connection. Each other use calls a method, sets an
-    attribute, enters the connection, or passes it to a coroutine that the block awaits.
+    A variable qualifies if every assignment to it opens a connection, and every other use calls a
+    method, sets an attribute, enters it, or passes it to a coroutine that the block awaits.
 
     Args:
         code: The function's code.
@@ -36,16 +36,17 @@ def names_in(code: CodeType, function: ast.AST, block: ast.With) -> set[str]:
 def _opened_in(function: ast.AST) -> Iterator[ast.AST | None]:
     """Yield the targets of `db = connect()` and `with connect() as db:`."""
     for node in ast.walk(function):
-        if isinstance(node, ast.withitem) and _called(node.context_expr).endswith(_LENDING_CALLS):
+        if isinstance(node, ast.withitem) and _opens(node.context_expr):
             yield node.optional_vars
-        elif isinstance(node, ast.Assign) and _called(node.value) == "connect":
-            yield from node.targets if len(node.targets) == 1 else ()
+        elif isinstance(node, ast.AnnAssign) and _opens(node.value):
+            yield node.target
+        elif isinstance(node, ast.Assign) and _opens(node.value) and len(node.targets) == 1:
+            yield node.targets[0]
 
 
-def _called(node: ast.AST) -> str:
-    """Return the lowercase name of the function that `node` calls, or "" if it is not a call."""
+def _opens(node: ast.AST | None) -> bool:
     call = node.value if isinstance(node, ast.Await) else node
-    return source.called_name(call).lower() if isinstance(call, ast.Call) else ""
+    return isinstance(call, ast.Call) and source.dotted_name(call.func) in _OPENERS
 
 
 def _used_in_place(function: ast.AST) -> Iterator[ast.AST]:

@@ -1,4 +1,4 @@
-"""Remember facts about a SQLite connection, without keeping it and its write lock alive."""
+"""Remember facts about a sqlite3 connection, without keeping it and its write lock alive."""
 
 import threading
 import weakref
@@ -10,7 +10,7 @@ from typing import Any
 
 @dataclass
 class State:
-    """What the checks for uncommitted writes remember about one SQLite connection."""
+    """What the checks for uncommitted writes remember about one sqlite3 connection."""
 
     reference: Callable[[], Any]  # Returns the connection, or None if it has been freed.
     # The connection's `total_changes` before the oldest work on an item that has not yet passed the
@@ -23,25 +23,12 @@ _states: weakref.WeakKeyDictionary[Any, State] = weakref.WeakKeyDictionary()
 
 
 def state_of(connection: Any) -> State:
-    """Return the `State` of a sqlite3 or aiosqlite connection, and create it on first use."""
-    import sqlite3
-
+    """Return the `State` of a sqlite3 connection, and create that object on first use."""
     from mpqueue._util.sqlite_locks import statement_cache, weak_reference
 
-    if not isinstance(connection, sqlite3.Connection):
-        return _states.setdefault(connection, State(weakref.ref(connection)))
     if (key := statement_cache(connection)) is None:
         return State(lambda: None)
     return _states.get(key) or _states.setdefault(key, State(weak_reference(connection)))
-
-
-def total_changes(connection: Any) -> int | None:
-    """Return how many rows a sqlite3 or aiosqlite connection has changed, or None if closed."""
-    import sqlite3
-
-    with suppress(sqlite3.ProgrammingError, ValueError):  # aiosqlite raises ValueError.
-        return int(connection.total_changes)
-    return None
 
 
 def is_confined(connection: Any) -> bool:

@@ -10,6 +10,9 @@ from weakref import WeakValueDictionary
 from mpqueue._checks.call_stack import Sites, calling_task, running_loop
 from mpqueue._util import threads
 
+# The exceptions with which get() ends a loop, each with the `queue` exception that catches it.
+_FROM_GET = {"Empty": "Empty", "Sealed": "ShutDown"}
+
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class ThreadState:
@@ -96,7 +99,7 @@ def failed_items(deliveries: list[Delivery], calls: list[Call]) -> dict[Any, str
     last = failures[-1]
     suspects = [each.item for each in deliveries if each.number <= last.delivered]
     reason = reason_for(str(last.failure))
-    if len(suspects) > 1 and last.failure != "Empty":
+    if len(suspects) > 1 and last.failure not in _FROM_GET:
         reason += (
             " for this item or another one in progress; call task_done(value) to identify the item"
         )
@@ -135,8 +138,9 @@ def explain(path: str, problem: str, unfinished: int, deferred: int) -> str:
 def reason_for(failure: str) -> str:
     """Return the dead-letter reason for an item whose work raised the exception named `failure`."""
     reason = f"{failure} was raised before task_done()"
-    if failure == "Empty":
-        reason += " (if the work had finished, call task_done() in `except Empty`, not `finally`)"
+    if failure in _FROM_GET:
+        remedy = f"call task_done() in `except {_FROM_GET[failure]}`, not `finally`"
+        reason += f" (if the work had finished, {remedy})"
     return reason
 
 

@@ -20,7 +20,7 @@ to_roll_back: weakref.WeakSet[Any] = weakref.WeakSet()
 
 @contextmanager
 def finishing_calls(loop: Any) -> Iterator[None]:
-    """Let the pending calls of all connections finish while asyncio shuts down `loop` in the block.
+    """Make asyncio wait for the pending calls of all connections when it shuts `loop` down.
 
     Canceling a task does not stop its call. If the loop were closed before the call finished, the
     connection's thread would fail to deliver the result, and would die.
@@ -31,7 +31,7 @@ def finishing_calls(loop: Any) -> Iterator[None]:
             yield
         finally:  # asyncio closes generators after it has canceled the tasks.
             for connection in _running().values():
-                with suppress(TimeoutError, ValueError):  # The connection has been closed.
+                with suppress(TimeoutError):  # The connection has been closed.
                     aiosqlite_calls.call(connection, lambda _: None)
 
     def start() -> None:
@@ -77,11 +77,11 @@ def _close(connections: dict[threading.Thread, Any], failures: list[str]) -> Non
         others.pop().join()
     for connection in connections.values():
         try:
-            # Unlike close(), call() raises instead of waiting forever if the thread has died.
+            # If the thread has died, call() raises, whereas close() would wait forever.
             has_writes = aiosqlite_calls.call(connection, late_commit.is_writing)
             if has_writes and connection not in to_roll_back:
                 failures.append("an aiosqlite connection had uncommitted writes")
             asyncio.run(connection.close())
         except Exception as error:
-            if connection._connection is not None:  # Otherwise, another thread has closed it.
+            if aiosqlite_calls.is_open(connection):  # Otherwise, another thread has closed it.
                 failures.append(f"it could not close an aiosqlite connection: {error}")

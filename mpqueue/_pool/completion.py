@@ -44,6 +44,10 @@ TASK_WAIT_SECONDS = 10.0
 # client's background task, the worker would be replaced, and the retry would create the client
 # again.
 _TIMEOUT_SHARE = 0.8
+RETURNED_NOTE = (
+    "the function returned this exception, which counts as a failure; to report an error without "
+    "failing, return it in a dict or as a string"
+)
 
 # The modules whose iterators do their work only when they are consumed, such as `map`.
 _LAZY_MODULES = ("builtins", "itertools", "threading", "multiprocessing.pool")
@@ -171,6 +175,8 @@ def _find_work(result: object) -> list[object]:
             if issubclass(kind, Retry | Reject):
                 work.append(value)
         elif _is_work(value, kind):
+            if issubclass(kind, Exception) and not issubclass(kind, Retry | Reject):
+                stray_errors.add_note_once(value, RETURNED_NOTE)
             work.append(value)
         elif issubclass(kind, loaded_classes("gevent.Greenlet", "gevent.event.AsyncResult")):
             if value.exception is not None:

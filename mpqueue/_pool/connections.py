@@ -91,7 +91,7 @@ def _first_database_error(error: BaseException | None, seen: set[int]) -> object
 class HandlerConnections:
     """The connections on which a worker's handler executes SQL.
 
-    `is_loop_idle` returns whether the worker has an event loop, and no task can run between jobs.
+    `is_loop_idle` returns True if the worker has an event loop but no task that runs between jobs.
     """
 
     def __init__(
@@ -147,11 +147,10 @@ class HandlerConnections:
         job. Its transaction could otherwise also contain the writes of acked jobs.
         """
         writing = self._sessions.drivers() if (needed := self._sessions.must_roll_back()) else []
-        # Ignore errors. The transaction of a broken connection has already been rolled back.
         with suppress(Exception):
             checked = self._always_checked
             safe = (each for each in self._checkable() if checked is None or id(each) in checked)
-            writing += filter(late_commit.is_writing, safe)
+            writing += filter(_is_writing, safe)
         aiosqlite_threads.to_roll_back.update(filter(late_commit.is_aiosqlite, writing))
         return needed or bool(writing)
 
@@ -164,6 +163,13 @@ class HandlerConnections:
     def _checkable(self) -> list[object]:
         found = (each for each in self._look_up() if each is not None) if self._look_up else ()
         return late_commit.job_connections(found, self._is_loop_idle)
+
+
+def _is_writing(connection: object) -> bool:
+    # The transaction of a broken connection has already been rolled back.
+    with suppress(Exception):
+        return late_commit.is_writing(connection)
+    return False
 
 
 def free_discarded_connections() -> None:

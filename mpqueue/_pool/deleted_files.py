@@ -16,6 +16,7 @@ class DeletionCheck:
 
     def __init__(self) -> None:
         self._offsets: dict[weakref.ref[io.FileIO], int] = {}
+        self._new: set[weakref.ref[io.FileIO]] = set()  # The current job has opened these files.
 
     def add(self, file: io.FileIO) -> None:
         """Watch `file` if it is a write-only regular file that is not temporary and is not stderr.
@@ -28,12 +29,14 @@ class DeletionCheck:
         is_stderr = descriptor <= 2 and os.path.sameopenfile(descriptor, 2)
         if not (is_stderr or file.readable()) and descriptors.needs_name(descriptor):
             self._offsets[weakref.ref(file)] = file.tell()
+            self._new.add(weakref.ref(file))
 
     def find(self) -> str | None:
         """Return the path of a deleted file that was written to, or None. Call this after a flush.
 
         The offsets of the files that still exist are saved for the next call, and closed files are
-        forgotten. The files of logging handlers are never returned.
+        forgotten. The files of logging handlers are never returned. Neither is a scratch file,
+        which the current job has opened and whose directory has been deleted too.
         """
         for reference, before in list(self._offsets.items()):
             try:
@@ -43,11 +46,16 @@ class DeletionCheck:
             except OSError, ValueError:  # The file was collected or closed.
                 del self._offsets[reference]
                 continue
-            if not deleted:
+            if not deleted or (reference in self._new and _lacks_directory(descriptor)):
                 self._offsets[reference] = offset
             elif not _is_log(descriptor):
                 return linux.descriptor_path(descriptor).removesuffix(" (deleted)")
+        self._new.clear()
         return None
+
+
+def _lacks_directory(descriptor: int) -> bool:
+    return not os.path.exists(os.path.dirname(linux.descriptor_path(descriptor)))
 
 
 def _is_log(descriptor: int) -> bool:

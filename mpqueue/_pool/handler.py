@@ -1,8 +1,10 @@
 """The main function of a worker process, which loads the handler and runs jobs."""
 
 import _signal
+import _thread
 import contextlib
 import faulthandler
+import functools
 import inspect
 import io
 import multiprocessing
@@ -47,6 +49,7 @@ _DETAILS_MAX = 50_000
 # have stopped a subprocess of that job, so the job's success cannot be trusted. This variable is
 # not set if no job in this worker has started a subprocess.
 _signaled_job: object = None
+_interrupted_job: object = None  # The job that was running at the last _thread.interrupt_main().
 
 
 @dataclass(frozen=True)
@@ -283,8 +286,9 @@ def _report(position: int, error: BaseException) -> Report:
             " (a job succeeds only if its handler returns; return instead of calling sys.exit(), "
             "catch SystemExit in the handler, or pass standalone_mode=False to a Click command)"
         )
-    if stray_errors.UNRETRIEVED_NOTE in vars(error).get("__notes__", ()):
-        cause += f" ({stray_errors.UNRETRIEVED_NOTE})"
+    for note in stray_errors.UNRETRIEVED_NOTE, completion.RETURNED_NOTE:
+        if note in vars(error).get("__notes__", ()):
+            cause += f" ({note})"
     # List the innermost stack frame first, because the end of a long dead-letter reason is cut off.
     frames = traceback.extract_tb(error.__traceback__)[:0:-1][:20]
     lines = [f"  in {frame.name} at {frame.filename}:{frame.lineno}" for frame in frames]
@@ -482,6 +486,17 @@ def _disregard_termination() -> None:
         # Install a signal handler instead of SIG_IGN. The programs that jobs run would inherit
         # SIG_IGN, whereas exec() resets a signal handler to the default action.
         fork_signals.install(number, _ignore, in_child=signal.SIG_DFL)
+    interrupt_main = _thread.interrupt_main
+
+    # A job can implement a time limit with this function, which only simulates a signal.
+    @functools.wraps(interrupt_main)
+    def interrupt_job(number: signal.Signals = signal.SIGINT, /) -> None:
+        global _interrupted_job
+        if number == signal.SIGINT:
+            _interrupted_job = job.running
+        interrupt_main(number)
+
+    vars(_thread)["interrupt_main"] = interrupt_job
 
 
 def _restore_signals() -> None:
@@ -497,7 +512,13 @@ def _restore_signals() -> None:
 
 
 def _ignore(number: int, frame: object) -> None:
-    """Disregard a signal, but record whether it may also have reached a job's subprocess."""
-    global _signaled_job
+    """Disregard a signal, but record whether it may also have reached a job's subprocess.
+
+    Raise KeyboardInterrupt instead if the running job has called `_thread.interrupt_main()`.
+    """
+    global _interrupted_job, _signaled_job
+    if number == signal.SIGINT and job.running is not None and job.running is _interrupted_job:
+        _interrupted_job = None
+        raise KeyboardInterrupt
     if subprocesses.were_used():
         _signaled_job = job.running

@@ -324,7 +324,8 @@ class Scheduler(Supervisor):
             remedy = "Remove any incomplete line from the file, and restart the pool when the "
             remedy += "file can be written"
             if report.errno == errno.ESTALE:
-                remedy = "Restart the pool. A handler that deletes the file must also close it"
+                remedy = "Restart the pool to reopen the file. If the handler itself deletes the "
+                remedy += "file, change the handler so that it closes the file first"
             self.stop(
                 OSError(report.errno, f"{report.cause}; unfinished jobs stay queued. {remedy}")
             )

@@ -27,8 +27,10 @@ from mpqueue._util.loaded import loaded
 _VERB = re.compile(r"(?:\s|\(|/\*.*?\*/|--[^\n]*)*(\w*)", re.DOTALL)
 _READS = frozenset({"BEGIN", "EXPLAIN", "PRAGMA", "SELECT", "SET", "SHOW", "WITH"})
 _WRITE = re.compile(r"(?i)\b(DELETE|INSERT|MERGE|REPLACE(?!\s*\()|UPDATE)\b")
-# Matches a SELECT that begins with a function call, which may write. Aggregates are excluded.
-_CALL = re.compile(r"(?i)\s*SELECT\s+(\*\s+FROM\s+)?(?!(avg|count|max|min|sum)\b)[\w.]+\(")
+# Matches a SELECT that begins with a function call, which may write. Common built-in functions
+# are excluded.
+_PURE = "avg|coalesce|count|exists|max|min|now|sum|version"
+_CALL = re.compile(rf"(?i)\s*SELECT\s+(\*\s+FROM\s+)?(?!({_PURE})\b)[\w.]+\(")
 
 
 @dataclass
@@ -66,7 +68,8 @@ class _Transaction:
             return self.changed_rows or _includes_job(self.writers)
         # SQLite also reports a write transaction for a lock without changes. PostgreSQL's answer is
         # sufficient, unless the changes may be those of a background thread or task.
-        is_conclusive = self.total_changes is None and not self.has_background_writer()
+        is_postgres = late_commit.is_postgres(late_commit.driver_of(pooled))
+        is_conclusive = is_postgres and not self.has_background_writer()
         return bool(self.is_writing) and (self.changed_rows or is_conclusive)
 
     def may_have_job_changes(self, pooled: Any) -> bool:
@@ -264,7 +267,7 @@ def _is_writing(pooled: Any) -> bool | None:
 
 
 def _total_changes(pooled: Any) -> int | None:
-    """Return the number of rows that a SQLite connection has changed, or else None."""
+    """Return the number of rows that a sqlite3 connection has changed, or else None."""
     with suppress(Exception):  # The connection is closed, or has no such counter.
-        return int(late_commit.driver_of(pooled).total_changes)
+        return int(pooled.dbapi_connection.total_changes)
     return None

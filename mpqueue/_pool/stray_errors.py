@@ -199,6 +199,11 @@ def _collect(message: object, error: object) -> None:
 
 def note_unretrieved(error: BaseException) -> None:
     """Add a note to `error` that says that no code retrieved it from its task or future."""
-    if UNRETRIEVED_NOTE not in vars(error).get("__notes__", ()):
-        with contextlib.suppress(AttributeError, TypeError):  # The exception may be immutable.
-            error.add_note(UNRETRIEVED_NOTE)
+    add_note_once(error, UNRETRIEVED_NOTE)
+
+
+def add_note_once(error: BaseException, note: str) -> None:
+    """Add `note` to `error`, unless the exception already has that note or is immutable."""
+    if note not in vars(error).get("__notes__", ()):
+        with contextlib.suppress(AttributeError, TypeError):
+            error.add_note(note)

@@ -12,6 +12,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <sys/resource.h>
 #include <unistd.h>
 
 #include "include/mpq.h"
@@ -232,6 +233,12 @@ void mpq_release_blocks(mpq_io *io, int fd, uint64_t from, uint64_t file_bytes)
 }
 
 /* ---- signals */
+
+bool mpq_address_space_is_limited(void)
+{
+    struct rlimit limit;
+    return getrlimit(RLIMIT_AS, &limit) == 0 && limit.rlim_cur != RLIM_INFINITY;
+}
 
 bool mpq_signal_is_fault(const siginfo_t *info)
 {

@@ -273,6 +273,20 @@ void mpq_segments_evict_all(struct mpq_queue *queue)
             evict_slot(queue, i);
 }
 
+/* Without a limit, the mappings are kept, because the first flush through a new mapping must write
+ * the segment's unflushed frames again (see `flushed_before`). */
+void mpq_segments_evict_idle(struct mpq_queue *queue)
+{
+    MPQ_ASSERT_QUEUE_LOCKED(queue);
+    if (!mpq_address_space_is_limited())
+        return;
+    for (unsigned i = 0; i < MPQ_MAX_MAPPINGS; i++) {
+        const struct mpq_segment *segment = queue->maps[i];
+        if (segment != nullptr && segment->used_at == 0 && mpq_load(segment->references) == 1)
+            evict_slot(queue, i);
+    }
+}
+
 void mpq_segment_evict(struct mpq_queue *queue, uint64_t generation)
 {
     MPQ_ASSERT_QUEUE_LOCKED(queue);
@@ -504,6 +518,8 @@ struct mpq_segment *mpq_segment_acquire(struct mpq_queue *queue, uint64_t genera
                                         struct mpq_error *error)
 {
     mpq_guarded_lock(queue);
+    if (mpq_segment_mapped(queue, generation) == nullptr)
+        mpq_segments_evict_idle(queue);
     struct mpq_segment *segment = mpq_segment_map(queue, generation, error);
     if (segment != nullptr)
         mpq_segment_retain(segment);

@@ -42,6 +42,10 @@ static inline struct mpq_segment *mpq_segment_mapped(struct mpq_queue *queue, ui
 void mpq_segment_prefetch(const struct mpq_segment *segment, uint64_t from, uint64_t to);
 void mpq_segments_evict_all(struct mpq_queue *queue);
 
+/* Drops the mappings that have not been used recently, if the process's address space is limited.
+ * The caller holds queue->mutex, and must not keep a pointer to a mapping without a reference. */
+void mpq_segments_evict_idle(struct mpq_queue *queue);
+
 /* Drops the mappings of reclaimed segments. A mapping stays only if its file is kept for reuse and
  * its generation is at most max_segments below control->oldest_generation. The caller holds
  * queue->mutex. */

@@ -98,6 +98,23 @@ except MemoryError as error:
     assert "ulimit -v" in run(LIMITED + script, tmp_path / "spool")[0]
 
 
+def test_a_backlog_can_exceed_the_address_space_limit(tmp_path: Path) -> None:
+    script = """
+queue, body = mpqueue.Queue(args[0]), bytes(4 << 20)
+with open("/proc/self/statm") as file:
+    used = int(file.read().split()[0]) * resource.getpagesize()
+with limit(resource.RLIMIT_AS, used + (192 << 20)):
+    for _ in range(64):
+        queue.put(body)
+    with queue.consumer() as consumer:
+        for item in consumer.drain():
+            with item:
+                assert item.value == body
+    send(len(queue))
+"""
+    assert run(LIMITED + script, tmp_path / "spool") == ["0"]
+
+
 def test_attached_process_without_descriptors_loses_nothing(tmp_path: Path) -> None:
     """Puts fail only when they need a new segment, and resume once descriptors are available."""
     path = tmp_path / "spool"

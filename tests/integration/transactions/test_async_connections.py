@@ -2,11 +2,13 @@
 
 import asyncio
 import contextlib
+import gc
 import os
 import socket
 import sqlite3
 import threading
 import time
+import weakref
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -16,6 +18,7 @@ import pytest
 
 import mpqueue
 from databases import Backend
+from mpqueue._checks.call_stack import has_other_loop
 from mpqueue.aio import AsyncQueue
 
 INSERT = "INSERT INTO effects VALUES (1)"
@@ -95,24 +98,13 @@ async def save(db: Any, statement: str, commits: bool) -> None:
         await db.commit()
 
 
-async def private(q: Any, _: Any, backend: Backend, statement: str, commits: bool) -> None:
-    db = await connect(backend)
-    try:
-        async with q.consumer() as consumer, background():
-            async for item in consumer:
-                with item:
-                    await save(db, statement, commits)
-    finally:
-        await db.close()
-
-
 async def session(q: Any, _: Any, backend: Backend, statement: str, commits: bool) -> None:
     from sqlalchemy import text
     from sqlalchemy.ext.asyncio import AsyncSession
 
     engine = engine_for(backend)
     try:
-        async with AsyncSession(engine) as db, q.consumer() as consumer, background():
+        async with AsyncSession(engine) as db, q.consumer() as consumer:
             async for item in consumer:
                 with item:
                     await save(db, text(statement), commits)
@@ -122,7 +114,7 @@ async def session(q: Any, _: Any, backend: Backend, statement: str, commits: boo
 
 @pytest.mark.filterwarnings("ignore:.*task_done:RuntimeWarning")
 @pytest.mark.parametrize(
-    "consume", [only_task, task_done, private, pytest.param(session, marks=pytest.mark.extended)]
+    "consume", [only_task, task_done, pytest.param(session, marks=pytest.mark.extended)]
 )
 @pytest.mark.parametrize(
     ("statement", "commits", "left"),
@@ -152,6 +144,112 @@ def test_an_enclosing_transaction_is_checked_despite_other_tasks(
                 await db.execute(INSERT)
 
     assert remaining(tmp_path, postgres, consume) == 2
+
+
+@pytest.mark.extended
+def test_the_transaction_of_an_engine_is_checked_despite_other_tasks(
+    backend: Backend, tmp_path: Path
+) -> None:
+    from sqlalchemy import text
+
+    async def consume(q: Any, _: Any) -> None:
+        engine = engine_for(backend)
+        try:
+            async with q.consumer() as consumer, background(), engine.begin() as db:
+                item = await consumer.reserve()
+                with item:
+                    await db.execute(text(INSERT))
+        finally:
+            await engine.dispose()
+
+    assert remaining(tmp_path, backend, consume) == 2
+
+
+@pytest.mark.parametrize(("commits", "left"), [(False, 2), (True, 0)])
+def test_a_private_connection_is_checked_despite_other_tasks(
+    sqlite: Backend, tmp_path: Path, commits: bool, left: int
+) -> None:
+    async def consume(q: Any, _: Any) -> None:
+        async with aiosqlite.connect(sqlite.place) as db, q.consumer() as consumer, background():
+            async for item in consumer:
+                with item:
+                    await save(db, INSERT, commits)
+
+    assert remaining(tmp_path, sqlite, consume) == left
+
+
+def test_a_connection_that_another_task_was_given_is_not_private(
+    sqlite: Backend, tmp_path: Path
+) -> None:
+    async def consume(q: Any, _: Any) -> None:
+        async with aiosqlite.connect(sqlite.place) as db, q.consumer() as consumer:
+            item = await consumer.reserve()
+            work = save(db, INSERT, commits=False)
+            with item:
+                await db.execute("SELECT 1")
+                async with contextlib.AsyncExitStack() as stack:
+                    await stack.enter_async_context(background(work))
+                    other = stack.pop_all()
+            await other.aclose()
+
+    assert remaining(tmp_path, sqlite, consume) == 1
+
+
+def test_a_canceled_query_does_not_block_the_ack(sqlite: Backend, tmp_path: Path) -> None:
+    started, acked = threading.Event(), threading.Event()
+
+    async def consume(q: Any, db: Any) -> None:
+        await db.create_function("slow", 0, lambda: started.set() or acked.wait())
+        async with q.consumer() as consumer:
+            item = await consumer.reserve()
+            with item:
+                query = asyncio.ensure_future(db.execute("SELECT slow()"))
+                await asyncio.to_thread(started.wait)
+                query.cancel()
+                await asyncio.wait([query])
+        acked.set()
+
+    assert remaining(tmp_path, sqlite, consume) == 1
+
+
+@pytest.mark.extended
+def test_an_invalidated_session_does_not_prevent_the_ack(sqlite: Backend, tmp_path: Path) -> None:
+    from sqlalchemy.ext.asyncio import AsyncSession
+
+    async def consume(q: Any, _: Any) -> None:
+        async with AsyncSession(engine_for(sqlite)) as db, q.consumer() as consumer:
+            item = await consumer.reserve()
+            with item:
+                await (await db.connection()).invalidate()  # Canceling a query has this effect.
+
+    assert remaining(tmp_path, sqlite, consume) == 1
+
+
+def test_the_check_does_not_keep_a_connection_alive(sqlite: Backend, tmp_path: Path) -> None:
+    """The thread of an unclosed connection would otherwise keep the program from exiting."""
+
+    async def consume(q: Any, _: Any) -> None:
+        db = await aiosqlite.connect(sqlite.place)
+        await only_task(q, db, sqlite, "SELECT 1", commits=False)
+        thread, alive = db._thread, weakref.ref(db)
+        with pytest.warns(ResourceWarning, match="deleted before being closed"):
+            del db
+            gc.collect()
+            if leaked := alive():
+                await leaked.close()
+        await asyncio.to_thread(thread.join)
+
+    assert remaining(tmp_path, sqlite, consume) == 0
+
+
+def test_the_search_for_event_loops_does_not_keep_its_callers_alive() -> None:
+    def search() -> weakref.ref[Any]:
+        local = threading.Event()
+        has_other_loop()
+        return weakref.ref(local)
+
+    gc.collect()  # This makes a chance collection unlikely.
+    assert search()() is None
 
 
 def test_a_task_that_was_given_the_connection_may_own_the_writes(

@@ -1,7 +1,12 @@
 """A worker pool runs handlers that use popular libraries in the usual way."""
 
+import _thread
 import asyncio
+import signal
 import sqlite3
+import subprocess
+import sys
+import tempfile
 import threading
 from contextlib import closing
 from pathlib import Path
@@ -9,6 +14,7 @@ from typing import Any
 
 import pytest
 
+import mpqueue
 from pool_rig import Rig
 from pool_rig import rig as rig
 
@@ -55,3 +61,50 @@ def test_deleting_a_loguru_log_does_not_stop_the_pool(rig: Rig, tmp_path: Path) 
 
     rig.q.put_many(range(2))
     assert rig.run(handle, processes=1, start_method="fork").done == 2
+
+
+def test_a_job_can_limit_its_time_with_interrupt_main(rig: Rig) -> None:
+    def handle(_: int) -> None:
+        with pytest.raises(KeyboardInterrupt):
+            _thread.interrupt_main()
+        signal.raise_signal(signal.SIGINT)  # A real signal is still disregarded.
+
+    rig.q.put(1)
+    assert rig.run(handle, start_method="fork", max_attempts=1).done == 1
+
+
+def test_a_job_can_delete_a_scratch_file_that_it_keeps_open(rig: Rig) -> None:
+    logs = []
+
+    def handle(_: int) -> None:
+        with tempfile.TemporaryDirectory() as directory:
+            logs.append(open(f"{directory}/log", "w"))
+            logs[-1].write("converting")
+
+    rig.q.put_many(range(2))
+    assert rig.run(handle, processes=1, start_method="fork").done == 2
+
+
+def test_the_failure_of_a_job_says_that_its_exception_was_returned(
+    rig: Rig, caplog: pytest.LogCaptureFixture
+) -> None:
+    rig.q.put(1)
+    assert rig.run(lambda _: (9, [ValueError()]), start_method="fork", max_attempts=1).done == 0
+    assert "the function returned this exception" in caplog.text
+
+
+def test_the_children_of_a_job_keep_the_default_action_of_sigterm(tmp_path: Path) -> None:
+    """A Python signal handler would keep terminate() from stopping a child that runs C code."""
+    (tmp_path / "jobs.py").write_text("""
+import multiprocessing, signal
+
+def run(_):
+    with multiprocessing.Pool(1) as pool:
+        assert pool.apply(signal.getsignal, [signal.SIGTERM]) == signal.SIG_DFL
+""")
+    with mpqueue.Queue(tmp_path / "q") as q:
+        q.put(b"job")
+        # Run the console script, which multiprocessing imports again in each child.
+        command = [Path(sys.executable).with_name("mpqueue"), "work", "q", "jobs:run"]
+        subprocess.run([*command, "--until-empty", "--max-attempts=1"], cwd=tmp_path, check=True)
+        assert (len(q), len(q.dead)) == (0, 0)

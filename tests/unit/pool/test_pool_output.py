@@ -658,7 +658,7 @@ def test_output_to_a_deleted_file_is_not_acked(
         kept[-1].write(value)
 
     q = open_queue()
-    with pytest.raises(OSError, match=r"was deleted.*/out.*close it"):
+    with pytest.raises(OSError, match=r"was deleted.*/out.*closes the file"):
         work(q, handle, 4, initializer=connect if opened_by == "initializer" else None)
     assert (len(q), len(q.dead)) == (3, 0)
 
