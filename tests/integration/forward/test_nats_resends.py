@@ -35,21 +35,31 @@ def kind(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str
     return str(request.param)
 
 
-def test_a_restart_during_a_resend_under_new_ids_causes_no_duplicates(
-    kind: str, nats: Nats, q: mpqueue.Queue, forward_once: ForwardOnce
-) -> None:
-    """After the restart, the server remembers the new ids, but not those of the originals."""
+def forward_and_restart(nats: Nats, kind: str, forward_once: ForwardOnce) -> None:
+    """Forward the items to a new stream, and restart the server, which then reloads their ids."""
     create_stream(nats, **{"allow_batched": True} if kind == "fast batches" else {})
     forward_once(nats.url)
     restart_and_remove(nats, [])
     # NATS 2.9 loads the ids of the stored messages only when a message with an id arrives.
     nats.call(lambda js: js.publish("mpq.other", b"", headers={"Nats-Msg-Id": "other"}))
-    removed = 2, 5, 9
-    for seq in removed:
+
+
+def remove_and_interrupt_resend(nats: Nats, q: mpqueue.Queue, seqs: Iterable[int]) -> None:
+    """Remove messages, and stop the resend before the forwarder records its first write."""
+    for seq in seqs:
         nats.call(lambda js, seq=seq: js.delete_msg("mpq", seq))
     stop = mock.patch.object(Reconciler, "confirm", side_effect=KeyboardInterrupt)
     with stop, pytest.raises(KeyboardInterrupt):
         Forwarder(q, open_sink(nats.url), acked="resend").run(once=True)
+
+
+def test_a_restart_during_a_resend_under_new_ids_causes_no_duplicates(
+    kind: str, nats: Nats, q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    """After the restart, the server remembers the new ids, but not those of the originals."""
+    forward_and_restart(nats, kind, forward_once)
+    removed = 2, 5, 9
+    remove_and_interrupt_resend(nats, q, removed)
     restart_and_remove(nats, [])
     forward_once(nats.url, *NO_RETRY)
     kept = [body for seq, body in enumerate(ITEMS, 1) if seq not in removed]
@@ -60,18 +70,10 @@ def test_an_interrupted_resend_causes_no_duplicates_after_items_were_removed_twi
     kind: str, nats: Nats, q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:
     """The second resend uses each item's third id, and the restart erases the first two."""
-    create_stream(nats, **{"allow_batched": True} if kind == "fast batches" else {})
-    forward_once(nats.url)
-    restart_and_remove(nats, [])
-    # NATS 2.9 loads the ids of the stored messages only when a message with an id arrives.
-    nats.call(lambda js: js.publish("mpq.other", b"", headers={"Nats-Msg-Id": "other"}))
+    forward_and_restart(nats, kind, forward_once)
     removed: Iterable[int] = 2, 5, 9
     for _ in range(2):
-        for seq in removed:
-            nats.call(lambda js, seq=seq: js.delete_msg("mpq", seq))
-        stop = mock.patch.object(Reconciler, "confirm", side_effect=KeyboardInterrupt)
-        with stop, pytest.raises(KeyboardInterrupt):
-            Forwarder(q, open_sink(nats.url), acked="resend").run(once=True)
+        remove_and_interrupt_resend(nats, q, removed)
         removed = range(12, nats.call(lambda js: js.stream_info("mpq")).state.last_seq + 1)
     restart_and_remove(nats, [])
     forward_once(nats.url, "--acked=resend", *NO_RETRY)

@@ -9,10 +9,12 @@ from typing import Any
 
 import pytest
 
+import mpqueue
 from brokers import Nats
 from conftest import OpenQueue
 from forward_rig import bodies, run_server
 from mpqueue.forward import Forwarder, SinkUnavailable, open_sink
+from test_nats_batches import restart_and_remove
 
 
 @pytest.fixture
@@ -35,21 +37,26 @@ def wait_for_id_expiry(server: Nats) -> None:
     server.call(repeat)
 
 
+def lose_first_response(server: Nats, q: mpqueue.Queue, **options: Any) -> None:
+    """Run a forwarder whose first write is stored but fails."""
+
+    def drop_response(batch: Any) -> int:
+        write(batch)
+        raise SinkUnavailable("the response was lost")
+
+    sink = open_sink(server.url)
+    write = sink.write
+    sink.write = drop_response  # type: ignore[method-assign]
+    with pytest.raises(SinkUnavailable, match="was lost"):
+        Forwarder(q, sink, retry_timeout=0, **options).run(once=True)
+
+
 def test_outage_longer_than_the_deduplication_window_causes_no_duplicates(
     nats: Nats, open_queue: OpenQueue
 ) -> None:
     q = open_queue()
     q.put_many([b"%d" % n for n in range(30)])
-    sink = open_sink(nats.url)
-    write = sink.write
-
-    def drop_response(batch: Any) -> int:
-        write(batch)
-        raise SinkUnavailable("the answer was lost")
-
-    sink.write = drop_response  # type: ignore[method-assign]
-    with pytest.raises(SinkUnavailable):
-        Forwarder(q, sink, batch=10, retry_timeout=0, on_warning=lambda text: None).run(once=True)
+    lose_first_response(nats, q, batch=10)
     assert len(q) == 30
     wait_for_id_expiry(nats)
     forwarder = Forwarder(q, open_sink(nats.url), batch=10)
@@ -64,20 +71,8 @@ def test_interrupted_resend_causes_no_duplicates_after_the_ids_have_expired(
     q = open_queue()
     q.put_many([b"%d" % n for n in range(1, 10)])
     Forwarder(q, open_sink(nats.url)).run(once=True)
-    nats.kill()
-    nats.start()
-    for seq in 2, 4, 8:
-        nats.call(lambda js, seq=seq: js.delete_msg("mpq", seq))
-    sink = open_sink(nats.url)
-    write = sink.write
-
-    def drop_response(batch: Any) -> int:
-        write(batch)
-        raise SinkUnavailable("the response was lost")
-
-    sink.write = drop_response  # type: ignore[method-assign]
-    with pytest.raises(SinkUnavailable, match="was lost"):
-        Forwarder(q, sink, batch=4, acked="resend", retry_timeout=0).run(once=True)
+    restart_and_remove(nats, [2, 4, 8])
+    lose_first_response(nats, q, batch=4, acked="resend")
     wait_for_id_expiry(nats)
     Forwarder(q, open_sink(nats.url)).run(once=True)
     assert b"".join(each.body for each in nats.stored(q.uuid)) == b"135679248"
