@@ -5,6 +5,10 @@ original messages of some of those items, and the messages of an earlier resend 
 interrupted. The server cannot be relied on to drop such duplicates, because it forgets an id at the
 end of its `duplicate_window`, and because a resent message can have a new id. The sink therefore
 reads the subject instead.
+
+After such a resend, the subject's newest message need not hold its highest offset. A later
+connection must then read the subject too. To show when that is necessary, a message states a bound
+in its `Mpq-After` header only if the subject has no message for a later item.
 """
 
 from array import array
@@ -13,7 +17,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from mpqueue._model.offset import Offset
-from mpqueue.forward.nats.messages import Messages
+from mpqueue.forward.nats.messages import NO_OFFSET, Messages
 from mpqueue.forward.record import Record
 
 
@@ -44,20 +48,28 @@ class Inventory:
 
     @property
     def must_read(self) -> bool:
-        """Whether the next call of `find()` reads the subject, which can take a long time."""
+        """Whether the next call of `read()` reads the subject, which can take a long time."""
         return bool(self._start) and self._series is None
 
     def expect(self, start: int) -> None:
         """Note that messages from the stream sequence number `start` onward can be in a resend."""
         self._start = start
 
+    async def read(self, first: Offset) -> Offset:
+        """Read the subject if `must_read` is true. Return the highest offset found, or (0, 0).
+
+        `first` is the offset of the next record to send. It must not be lower than in any earlier
+        call.
+        """
+        if self.must_read:
+            self._series = await self._scan(first)
+        return max(((each.epoch, each.items[-1]) for each in self._series or ()), default=NO_OFFSET)
+
     async def find(self, batch: Sequence[Record]) -> dict[int, int]:
         """Map the index of each record that the subject has to its stream sequence number.
 
-        The first record's offset must not be lower than in any earlier call.
+        The caller must have called `read()`.
         """
-        if self.must_read:
-            self._series = await self._read(batch[0].offset)
         seqs: list[int] = []
         for series in self._series or ():
             seqs += series.between(batch[0].offset, batch[-1].offset)
@@ -72,7 +84,7 @@ class Inventory:
             and self._messages.is_same_item(link.message_id, batch[index])
         }
 
-    async def _read(self, first: Offset) -> list[_Series]:
+    async def _scan(self, first: Offset) -> list[_Series]:
         """Read the messages whose items have the offset `first` or a later one."""
         found: list[_Series] = []
         next_link, seq = self._messages.scan(), self._start

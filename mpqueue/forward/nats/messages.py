@@ -439,6 +439,11 @@ class Messages:
         return Link((epoch, seq), offset, raw["seq"], *details)
 
 
+def may_follow_later_items(message: Any) -> bool:
+    """Return whether a later item may be stored before `message`. See `nats.inventory`."""
+    return message is not None and message.headers[AFTER].split(":")[2:] in ([], ["0"])
+
+
 async def _read_corrected(sent: Sent, next_link: NextLink, seq: int) -> Link | None:
     link = await next_link(seq)
     return link.corrected(sent) if link else None

@@ -35,7 +35,7 @@ from mpqueue.forward.nats.errors import FORBIDDEN, RESTART, check_leader, check_
 from mpqueue.forward.nats.evidence import Evidence, describe_gap, list_warnings
 from mpqueue.forward.nats.gaps import AT_START, Gap, GapSearch, Missing, ask, read_anchor
 from mpqueue.forward.nats.loop import LoopThread
-from mpqueue.forward.nats.messages import NO_OFFSET, Messages
+from mpqueue.forward.nats.messages import NO_OFFSET, Messages, may_follow_later_items
 from mpqueue.forward.nats.optional import OptionalChecks
 from mpqueue.forward.nats.publisher import Publisher, limit_resend, predecessors
 from mpqueue.forward.nats.readback import ReadBacks
@@ -409,12 +409,12 @@ class NatsSubject(BaseSink):
             raise SinkUnavailable(f"the stream {self._stream} was changed during a check")
         for warning in list_warnings(seen, self._stream, has_gaps=bool(gaps)):
             self._warn_once(warning)
-        reached = max(seen.confirmed, found or NO_OFFSET, self._repair_until)
         newest = self._messages.own_offset(last) or NO_OFFSET
-        item = (until := max(reached, newest))[1]
+        item = (until := max(seen.confirmed, found or NO_OFFSET, self._repair_until, newest))[1]
         self._end_check(baseline._replace(replicas=replicas, anchor=anchor, last_item=item), gaps)
         offset, seq = resume = min([(found or NO_OFFSET, Receipt.unpack(receipt).seq), *gaps])
-        if gaps or newest > offset:
+        may_have_later = offset[1] < self._source.sent_until and may_follow_later_items(last)
+        if gaps or newest > offset or may_have_later:
             # After an earlier resend, the messages of later items can be anywhere in the subject.
             self._publisher.inventory.expect(1 if saved.repaired or self.receipt < 0 else seq + 1)
         return self._begin_repair(resume, until) if gaps else (found, receipt)
@@ -778,7 +778,8 @@ class NatsSubject(BaseSink):
 
     async def _send(self, batch: Sequence[Record]) -> int:
         """Send records, and return the number of leading ones that the stream has stored."""
-        resent = batch[0].offset <= max(self._resend_until, self._repair_until)
+        highest = await self._publisher.inventory.read(batch[0].offset)
+        resent = batch[0].offset <= max(self._resend_until, self._repair_until, highest)
         after = predecessors(batch, self._last, self.receipt, self._state.last_seq, resent)
         if not self._publisher.is_fast(batch):
             acks = await self._publisher.send(batch, after, self.write_timeout, resent)
@@ -791,8 +792,7 @@ class NatsSubject(BaseSink):
         fresh = sum(not ack.get("duplicate") for ack in acks)
         self._baselines[self._subject] = self._baselines[self._subject].after_send(fresh)
         self._last = self._confirmed = batch[len(acks) - 1].offset
-        *earlier, seq = (ack["seq"] for ack in acks)
-        earlier.append(Receipt.unpack(self.receipt).seq)
+        *earlier, seq = Receipt.unpack(self.receipt).seq, *(ack["seq"] for ack in acks)
         self.receipt = self._receipt_after(earlier, seq, self._last)
         return len(acks)
 

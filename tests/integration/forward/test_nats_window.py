@@ -4,6 +4,7 @@ The tests simulate lost responses, and the dropped messages that can occur in a 
 """
 
 import asyncio
+import contextlib
 from collections.abc import Iterator
 from typing import Any
 
@@ -76,6 +77,50 @@ def test_interrupted_resend_causes_no_duplicates_after_the_ids_have_expired(
     wait_for_id_expiry(nats)
     Forwarder(q, open_sink(nats.url)).run(once=True)
     assert b"".join(each.body for each in nats.stored(q.uuid)) == b"135679248"
+
+
+@pytest.mark.extended
+def test_rollback_to_the_end_of_a_resend_causes_no_duplicates(
+    nats: Nats, open_queue: OpenQueue
+) -> None:
+    """After the rollback, the newest message holds item 2, but items 3 to 5 are stored too."""
+    q = open_queue()
+    q.put_many([b"%d" % n for n in range(1, 6)])
+    Forwarder(q, open_sink(nats.url)).run(once=True)
+    restart_and_remove(nats, [2])
+    Forwarder(q, open_sink(nats.url), acked="resend").run(once=True)
+    nats.snapshot()
+    q.put(b"6")
+    Forwarder(q, open_sink(nats.url)).run(once=True)
+    nats.roll_back()
+    wait_for_id_expiry(nats)
+    Forwarder(q, open_sink(nats.url)).run(once=True)
+    assert b"".join(each.body for each in nats.stored(q.uuid)) == b"134526"
+
+
+@pytest.mark.exhaustive
+def test_unconfirmed_message_before_resent_ones_is_not_duplicated(
+    nats: Nats, open_queue: OpenQueue
+) -> None:
+    """Each run stores one item, so that the newest message never reveals that item 7 is stored."""
+
+    def stop() -> None:
+        if forwarder.sent:
+            raise KeyboardInterrupt
+
+    q = open_queue()
+    q.put_many([b"1", b"2", b"3"])
+    Forwarder(q, open_sink(nats.url)).run(once=True)
+    q.put_many([b"4", b"5", b"6", b"7"])
+    lose_first_response(nats, q)
+    restart_and_remove(nats, [2, 4, 5, 6])
+    lose_first_response(nats, q, acked="resend")
+    while len(q):
+        wait_for_id_expiry(nats)
+        forwarder = Forwarder(q, open_sink(nats.url), batch=1)
+        with contextlib.suppress(KeyboardInterrupt):
+            forwarder.run(once=True, heartbeat=stop)
+    assert b"".join(each.body for each in nats.stored(q.uuid)) == b"1372456"
 
 
 def test_message_dropped_from_the_middle_of_a_batch_is_resent(
