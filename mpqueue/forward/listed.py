@@ -49,7 +49,7 @@ class Reporter:
         `error` is None if the server has not answered yet. If the server has refused the request,
         also warn once. Unlike an outage, a refusal lasts until an operator corrects it.
         """
-        server = "a listed server" if is_ambiguous(self._url) else address
+        server = "a listed server" if is_ambiguous(self._url) else self._redactor.redact(address)
         if error is None:
             cause = "did not answer"
         elif isinstance(error, SinkRefused):

@@ -45,7 +45,18 @@ def secrets_in(url: str) -> set[str]:
         # There is no login password, so a user name may be a percent-encoded USER:PASSWORD.
         found += [part for user in users for part in _COLON.split(user, maxsplit=1)[1:]]
     found = [each for each in found if unquote(each) not in map(unquote, users)]
+    found += hosts_with_tokens(url)
     return {form for each in found for form in (each, unquote(each), unquote_plus(each))}
+
+
+def hosts_with_tokens(url: str) -> set[str]:
+    """Return the hosts in a list of NATS URLs that have no login and begin with a listed token.
+
+    Such a host may be valid, but it may also be TOKEN@HOST without the @.
+    """
+    tokens = tuple(re.findall(r"://([^/:]+):?@", url))
+    hosts = re.findall(r"(?<=://)(?![^/]*@)[^/:,\s]+", url)
+    return {host for host in hosts if host.startswith(tokens)}
 
 
 class Redactor:

@@ -16,6 +16,7 @@ from nats.aio.client import Client as BaseClient
 from mpqueue._util import linux
 from mpqueue.forward.listed import combine
 from mpqueue.forward.nats.errors import FORBIDDEN, NO_GREETING, sink_error
+from mpqueue.forward.redaction import Redactor, hosts_with_tokens
 from mpqueue.forward.sink import SinkError, SinkRefused, SinkUnavailable
 from mpqueue.forward.url import redacted, servers
 from mpqueue.forward.watchdog import discard_on_close
@@ -153,12 +154,12 @@ class Client(BaseClient):
             await super()._process_op_err(e)
 
 
-def parse_url(url: str) -> tuple[str, list[str]]:
-    """Return the URL without secrets, and the URL of each server."""
+def parse_url(url: str) -> tuple[str, str, list[str]]:
+    """Return the sink's name for messages, its address, and the URL of each server."""
     # Accept a comma-separated list of complete URLs, as other NATS tools do.
     urls = re.split(r",\s*(?=(?:nats|tls)://)", url)
     listed = [parts for each in urls for parts in servers(each)]
-    name = ",".join(map(redacted, urls))
+    address = ",".join(map(redacted, urls))
     if not all(parts.hostname for parts in listed):
         raise ValueError("the URL has no host; use nats://HOST")
     if any(parts.path.strip("/") for parts in listed):
@@ -168,16 +169,11 @@ def parse_url(url: str) -> tuple[str, list[str]]:
             "a NATS URL cannot have options; remove the text from ? onward, and use tls://HOST for "
             "TLS and TOKEN@HOST for a token"
         )
-    tokens = tuple(parts.username for parts in listed if parts.username and not parts.password)
-    if any("@" not in parts.netloc and parts.netloc.startswith(tokens) for parts in listed):
-        raise ValueError(
-            "a host in the URL begins with the token of another server; write nats://TOKEN@HOST"
-        )
-    addresses = [
+    with_ports = [
         parts._replace(netloc=parts.netloc if parts.port else f"{parts.netloc}:4222").geturl()
         for parts in listed
     ]
-    return name, addresses
+    return Redactor(hosts_with_tokens(url)).redact(address), address, with_ports
 
 
 def address_of(url: str) -> str:

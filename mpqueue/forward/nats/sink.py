@@ -79,7 +79,7 @@ class NatsSubject(BaseSink):
     _notes: str | None = None
 
     def __init__(self, url: str, options: SinkOptions) -> None:
-        self.name, urls = parse_url(url)
+        self.name, self.address, urls = parse_url(url)
         self._topology = Topology(urls, options.timeout_s, self.name, options.on_warning)
         self._options = options
         self.write_timeout = options.timeout_s

@@ -34,7 +34,6 @@ __all__ = ["forward_once"]  # a fixture
         ("postgresql://me@secret@h/db", "in a user name or password"),
         ("postgresql://h/db=secret", "write = as %3D"),
         ("nats://secret[::1]", "IPv6"),
-        ("nats://secret@127.0.0.1:1,nats://secret127.0.0.1:2", "TOKEN@HOST"),
         ("postgresql://me:a@secret@h,%2Ftmp/db", "%40"),
         ("postgresql://127.0.0.1:1?password=a@secret", "%40"),
         ("postgresql://h?user=me&password=a@secret/b", "%40"),
@@ -237,3 +236,26 @@ def test_a_listed_server_of_an_ambiguous_url_is_reported_with_its_cause() -> Non
     assert "Connection refused" in phrase
     assert "write it as %2F" in phrase
     assert "hunter" not in phrase and "xyzzy" not in phrase
+
+
+@pytest.mark.parametrize("token", ["1", "127.0.0.1"])
+def test_a_nats_host_may_begin_with_the_token_of_another_server(
+    open_queue: OpenQueue, forward_once: ForwardOnce, token: str
+) -> None:
+    open_queue().put(b"1")
+    for server in run_server("nats"):
+        assert "1 sent" in forward_once(f"nats://{token}@127.0.0.2:1,{server.url}", "--create")
+
+
+@pytest.mark.parametrize("token", ["xyzzy", "Xyzzy-hunter"])
+def test_a_token_without_its_at_sign_in_a_list_of_nats_urls_is_not_shown(
+    open_queue: OpenQueue, capfd: pytest.CaptureFixture[str], token: str
+) -> None:
+    for server in run_server("nats"):
+        mistyped = f"nats://{token}127.0.0.1:2"
+        for address, code in (server.url.removeprefix("nats://"), 0), ("127.0.0.1:1", 74):
+            url = f"nats://{token}@{address},{mistyped}"
+            assert main(["forward", open_queue().path, url, "--check", "--create"]) == code
+            text = "".join(capfd.readouterr())
+            assert "...:2" in text
+            assert "xyzzy" not in text.lower()
