@@ -3,6 +3,8 @@
 import re
 from collections.abc import Mapping
 
+import psycopg
+
 from mpqueue.forward.listed import combine
 from mpqueue.forward.redaction import Redactor
 from mpqueue.forward.sink import LoginFailed, SinkError, SinkRefused, SinkUnavailable
@@ -39,6 +41,19 @@ _TLS_REMEDIES = {
         "set sslcert and sslkey to a client certificate that the server trusts"
     ),
 }
+_PERMANENT_ERRORS = re.compile("0[ABFLPZ]|2[48BD]|3B")
+"""SQLSTATEs that a retry cannot fix, besides those of ProgrammingError and IntegrityError."""
+# These server functions raise feature_not_supported if a standby is asked to run a serializable
+# transaction or to read an unlogged table. A connection pooler can move a session to a standby
+# during a failover, and the error ends when that server is promoted.
+_STANDBY_CHECKS = ("GetSerializableTransactionSnapshot", "get_relation_info")
+
+
+def is_permanent(error: psycopg.Error) -> bool:
+    """Return whether the SQLSTATE of a failed request shows that a retry cannot succeed."""
+    if error.diag.source_function in _STANDBY_CHECKS:
+        return False
+    return bool(_PERMANENT_ERRORS.match(error.sqlstate or ""))
 
 
 def to_sink_error(error: Exception, hidden: str) -> SinkError:

@@ -59,7 +59,7 @@ from mpqueue._sinks.sql.database import WeakDurability
 from mpqueue._sinks.sql.database import text as as_text
 from mpqueue._sinks.sql.postgres import Postgres
 from mpqueue.forward.postgres import last_write, readback, requirements, row_security, rows
-from mpqueue.forward.postgres.connection_errors import one_line, to_sink_error
+from mpqueue.forward.postgres.connection_errors import is_permanent, one_line, to_sink_error
 from mpqueue.forward.postgres.copy import COLUMNS, Copy
 from mpqueue.forward.postgres.corruption import CORRUPT, is_corruption, read_newest_row
 from mpqueue.forward.postgres.hosts import (
@@ -203,8 +203,6 @@ _BODY_MAX = (1 << 30) - (1 << 20)
 
 _NON_ROW_ERRORS = re.compile("0[38ABFLPZ]|2200H|2[4568BD]|3[4BDF]|4[02]|5[3578]|72|F0|HV|XX")
 """SQLSTATEs for server, session, schema and sequence errors. Any other may be caused by a row."""
-_PERMANENT_ERRORS = re.compile("0[ABFLPZ]|2[48BD]|3B")
-"""SQLSTATEs that a retry cannot fix, besides those of ProgrammingError and IntegrityError."""
 _RAISED = (
     "a trigger or function raised SQLSTATE %s, which can apply to every row, so the items stay "
     "queued. To have an item dead-lettered instead, make it raise SQLSTATE P0001, the default"
@@ -780,7 +778,7 @@ class PostgresTables(BaseSink):
                 # it still requires --acked after the database has been repaired.
                 self._acked(Doubt.STORAGE)
                 raise SinkRefused(f"{one_line(error)}; {CORRUPT}") from error
-            if _PERMANENT_ERRORS.match(error.sqlstate or ""):
+            if is_permanent(error):
                 raise SinkRefused(one_line(error)) from error
             raise to_sink_error(error, hidden) from error
 
