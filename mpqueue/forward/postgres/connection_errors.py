@@ -56,6 +56,11 @@ def is_permanent(error: psycopg.Error) -> bool:
     return bool(_PERMANENT_ERRORS.match(error.sqlstate or ""))
 
 
+def is_read_only(text: str) -> bool:
+    """Return whether a connection error says that the server does not accept writes."""
+    return any(words in text for words in _READ_ONLY)
+
+
 def to_sink_error(error: Exception, hidden: str) -> SinkError:
     """Return the sink error for a failed connection. Only SinkUnavailable is retried.
 
@@ -97,7 +102,7 @@ def to_sink_error(error: Exception, hidden: str) -> SinkError:
             if "no encryption" in text and "SSL encryption" not in text:
                 remedy += ", and set sslmode=require if pg_hba.conf permits only TLS (hostssl)"
         return kind(f"{text}; {remedy}")
-    if any(words in text for words in _READ_ONLY):
+    if is_read_only(text):
         text = f"{_NO_PRIMARY} ({text})"
     elif remedy:
         text += f"; {remedy}"
@@ -128,7 +133,7 @@ def combine_hosts(errors: Mapping[str, Exception], hidden: str, logged_in: bool)
     failures = {
         address: host_error(error, hidden)
         for address, error in errors.items()
-        if not any(words in str(error) for words in _READ_ONLY)
+        if not is_read_only(str(error))
     }
     summary = _NO_PRIMARY if len(failures) < len(errors) else "no host in the URL can be reached"
     return combine(failures, summary, logged_in)

@@ -25,7 +25,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from mpqueue._util.plural import count
 from mpqueue.forward.background import Peers
 from mpqueue.forward.listed import Reporter
-from mpqueue.forward.postgres.connection_errors import combine_hosts, host_error
+from mpqueue.forward.postgres.connection_errors import combine_hosts, host_error, is_read_only
 from mpqueue.forward.sink import ASYNC_FAILOVER, SinkChanged, SinkUnavailable
 from mpqueue.forward.watchdog import Watchdog
 
@@ -242,7 +242,7 @@ class Hosts:
                 return self._kept.pop(first)[0]
         settings = {"application_name": application, "target_session_attrs": wanted}
         if not self._hosts:
-            return connect(self._url, self._timeout_s, **settings)
+            return self._connect_single(settings)
         # Try each host separately. psycopg could try them all, but it would merge their errors into
         # one message.
         failures: dict[str, Exception] = {}
@@ -255,6 +255,27 @@ class Hosts:
                 self._logged_in = True
                 return session
         raise combine_hosts(failures, self._hidden, self._logged_in)
+
+    def _connect_single(self, settings: dict[str, str]) -> Any:
+        """Return a session to the URL's only host, provided that it accepts writes."""
+        try:
+            return connect(self._url, self._timeout_s, **settings)
+        except psycopg.OperationalError as error:
+            if not is_read_only(str(error)):
+                raise
+            # libpq trusts the status that is reported at login. PgBouncer caches that status, and
+            # keeps reporting a standby after its promotion, so ask the server itself.
+            settings = settings | {"target_session_attrs": "any"}
+            with suppress(psycopg.Error), ExitStack() as cleanup:
+                session = connect(self._url, self._timeout_s, **settings)
+                cleanup.callback(session.close)
+                watchdog = Watchdog(session.fileno(), self._timeout_s)
+                with closing(watchdog), watchdog.limit():
+                    query = "SELECT WHERE NOT current_setting('transaction_read_only')::bool"
+                    if session.execute(query).rowcount:
+                        cleanup.pop_all()
+                        return session
+            raise
 
     def check_only_primary(self, own: Server) -> None:
         """Raise if another listed server accepts writes or belongs to another cluster."""

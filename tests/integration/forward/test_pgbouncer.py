@@ -14,12 +14,15 @@ import pytest
 import databases
 from brokers import Postgres, spawn_server
 from clusters import PostgresPair, poll
-from forward_rig import run_server
+from conftest import OpenQueue
+from forward_rig import ForwardOnce, bodies, forward_once, run_server
 from mpqueue.forward import SinkUnavailable, Source, open_sink
 
 psycopg = pytest.importorskip("psycopg")
 
 pytestmark = pytest.mark.exhaustive
+
+__all__ = ["forward_once"]  # a fixture
 
 
 class PooledPair(PostgresPair):
@@ -93,3 +96,15 @@ def test_a_feature_that_only_a_standby_lacks_is_a_temporary_error(
         pair.route_to(pair.standby)
         with pytest.raises(SinkUnavailable, match=cause):
             sink.last_offset()
+
+
+def test_a_promoted_server_is_used_although_pgbouncer_still_reports_a_standby(
+    pair: PooledPair, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue()
+    q.put(b"1")
+    pair.route_to(pair.standby)
+    assert "promote a standby" in forward_once(pair.url, "--create", code=74)
+    pair.fail_over(pair.primary)
+    forward_once(pair.url, "--create")
+    assert bodies(pair.standby, q) == [b"1"]
