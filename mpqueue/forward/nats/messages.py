@@ -441,7 +441,9 @@ class Messages:
 
 def may_follow_later_items(message: Any) -> bool:
     """Return whether a later item may be stored before `message`. See `nats.inventory`."""
-    return message is not None and message.headers[AFTER].split(":")[2:] in ([], ["0"])
+    if message is None:
+        return False
+    return (message.headers or {}).get(AFTER, "").split(":")[2:] in ([], ["0"])
 
 
 async def _read_corrected(sent: Sent, next_link: NextLink, seq: int) -> Link | None:

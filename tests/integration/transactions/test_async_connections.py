@@ -229,14 +229,11 @@ def test_the_check_does_not_keep_a_connection_alive(sqlite: Backend, tmp_path: P
     """The thread of an unclosed connection would otherwise keep the program from exiting."""
 
     async def consume(q: Any, _: Any) -> None:
-        db = await aiosqlite.connect(sqlite.place)
-        await only_task(q, db, sqlite, "SELECT 1", commits=False)
-        thread, alive = db._thread, weakref.ref(db)
+        references = [await aiosqlite.connect(sqlite.place)]
+        await only_task(q, references[0], sqlite, "SELECT 1", commits=False)
+        thread = references[0]._thread
         with pytest.warns(ResourceWarning, match="deleted before being closed"):
-            del db
-            gc.collect()
-            if leaked := alive():
-                await leaked.close()
+            references.clear()
         await asyncio.to_thread(thread.join)
 
     assert remaining(tmp_path, sqlite, consume) == 0
