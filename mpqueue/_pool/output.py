@@ -1,10 +1,12 @@
 """Keep the output of acked jobs from being lost in a worker's buffers.
 
-After every successful job, stdout and the regular files and named pipes from open() are flushed to
-the operating system, even if they were opened before the job. The remaining output is written when
-the worker exits. `multiprocessing` ends a forked process with `os._exit()`, so this module performs
-the steps of a normal exit, but only for the worker's own objects. Finalizing the whole interpreter
-would also close connections and delete files that belong to the supervisor.
+After every successful job, the worker flushes stdout to the operating system. It also flushes each
+regular file and named pipe that was opened with open(), even if it was opened before the job. The
+worker writes the remaining output when it exits.
+
+`multiprocessing` ends a forked process with `os._exit()`, which skips the cleanup of a normal exit.
+This module therefore performs that cleanup, but only for the worker's own objects. Finalizing the
+whole interpreter would also close connections and delete files that belong to the supervisor.
 """
 
 import atexit
@@ -313,7 +315,7 @@ class OpenFiles:
         self._compressed = _compressed_files([*map(operator.call, self._compressed), *found])
 
     def lasting_error(self) -> OSError | None:
-        """Flush after a failed job, and return any error that would also fail the next jobs.
+        """Flush the files after a failed job. Return an error that later jobs would get, or None.
 
         If the flush fails, collect garbage to close the files that only the failed job used, and
         flush again. Only an OSError from that second flush is returned.
@@ -357,7 +359,9 @@ class OpenFiles:
 
 
 def _write_standard_stream(raw: io.FileIO, unbuffered: bool, data: Any) -> int:
-    """Write to the file behind stdout or stderr. Flag any error for is_stream_error().
+    """Write `data` to `raw`, which is the raw file object of stdout or stderr.
+
+    If the write fails, set a flag on the exception so that is_stream_error() recognizes it.
 
     An unbuffered or large write bypasses the buffer. If such a write fails, a later flush has
     nothing to write and succeeds. Only the flag on the exception then shows that the stream is
@@ -387,12 +391,12 @@ def is_stream_error(error: BaseException) -> TypeGuard[OSError]:
 
 
 def _watch(file: Any) -> None:
-    """Detect a failure to write out `file` if it is discarded without being closed.
+    """Install a hook that records write errors if `file` is discarded without being closed.
 
-    Python closes such a file, but ignores any error. Just before that, it calls the raw file's
-    `_dealloc_warn()` to issue a ResourceWarning. This function replaces `_dealloc_warn()` with a
-    hook that arranges for the errors to be recorded. The hook holds no reference to the file, so it
-    does not delay the file's garbage collection.
+    Python closes a discarded file, but ignores any error in writing its buffered data. Before
+    Python closes the file, it calls the raw file's `_dealloc_warn()` to issue a ResourceWarning.
+    This function replaces `_dealloc_warn()` with the hook. The hook holds no reference to the file,
+    so it does not delay the file's garbage collection.
     """
     if (raw := _raw_of(file)) is not None:
         raw._dealloc_warn = _before_implicit_close
@@ -502,7 +506,12 @@ def _write_stream(file: Any, data: Any) -> Any:
 
 
 def file_search() -> RepeatedSearch:
-    """Return a search for file objects, which a supervisor passes to each before_fork() call."""
+    """Return a RepeatedSearch whose find() method lists the file objects in this process.
+
+    The list includes compressed files, archives and shelves. The supervisor creates one
+    RepeatedSearch and passes it to every call of before_fork(). The RepeatedSearch remembers its
+    results, so later calls can usually avoid examining the whole heap.
+    """
     return RepeatedSearch(lambda kind: issubclass(kind, _FILE) or _is_stateful(kind))
 
 
@@ -677,10 +686,11 @@ def _is_running(each: Any) -> bool:
 
 
 def _inner_first(roots: list[Any], seen: set[int]) -> list[Any]:
-    """Return the objects that are reachable from `roots`, each after those that it refers to.
+    """Return a list of the objects that are reachable from `roots`.
 
-    In a reference cycle, the object that is reached first comes last. The search skips classes,
-    modules, functions and objects whose id() is in `seen`. It adds the returned objects to `seen`.
+    Each object appears in the list after the objects that it refers to. In a reference cycle, the
+    object that the search reaches first appears last. The search skips classes, modules, functions
+    and objects whose id() is in `seen`. It adds the id() of each returned object to `seen`.
     """
     ordered, stack = [], [(each, False) for each in reversed(roots)]
     while stack:

@@ -155,8 +155,8 @@ class Msgspec[T](Base):
         if self._is_json:
             check_json_keys(body)
         received = _check_decodable(self._decode, body)
-        # Check that decoding loses nothing, because msgspec silently drops undeclared fields and
-        # rounds integers to floats.
+        # Check that decoding loses nothing. msgspec silently drops undeclared fields. It also
+        # converts an integer in a float field to a float, which can change a large integer's value.
         if (kept := self._encode(received)) != body:
             _check_fields(self._decode_untyped(body), self._decode_untyped(kept))
         _check_same(value, received, self._encode)

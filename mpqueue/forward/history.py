@@ -1,4 +1,4 @@
-"""Read what the queue's files still show about items that were forwarded.
+"""Read information about queued and previously forwarded items from the queue's files.
 
 A position is an item's epoch and sequence number, packed into one integer. The ledger is the
 forwarder's record of the positions that it has sent. See `_model.forwarding.ledger`.
@@ -51,20 +51,23 @@ def _first_queued(
 
 
 def recovered_end(queue: Queue[Any]) -> int:
-    """Return the sequence number that follows the items of earlier epochs, or 0 if it is unknown.
+    """Return the first sequence number that recovery skipped, or 0 if that number is unknown.
 
-    Recovery skips many sequence numbers when it starts a new epoch, and the result is the first
-    skipped number. It is read from the control file, because the segments do not record it until
-    the next put.
+    Recovery skips many sequence numbers when it starts a new epoch. All items of earlier epochs
+    have lower sequence numbers than the first skipped number. This function reads the number from
+    the control file, because the segments do not record it until the next put.
     """
     control = read_control(path := Path(queue.path), read_meta(path)[0])
     return control.values["epoch_previous_seq"] if control and control.current else 0
 
 
 def untouched_from(queue: Queue[Any]) -> int:
-    """Return a sequence number above that of every resolved item and every held item.
+    """Return a sequence number such that no item from that number onward is resolved or held.
 
-    A held item is an unresolved item that the consumer's ack window has moved past.
+    A held item is an unresolved item whose sequence number is below the start of the ack window.
+    The result is therefore at least the window start, and is greater than every sequence number
+    that the ack window records as resolved. If the control file is not current, the result is the
+    sequence number that the next put will get.
     """
     control = read_control(path := Path(queue.path), read_meta(path)[0])
     if not (control and control.current):
@@ -88,7 +91,9 @@ def queued_until(queue: Queue[Any], until: Position, since: float = 0) -> Iterat
 
 
 def next_to_send(queue: Queue[Any], rejected: int, until: Position = 0) -> Position:
-    """Return the position of the first queued item that will be sent without being moved.
+    """Return the position of the first queued item that the forwarder will send in place.
+
+    An item is sent in place if it keeps its position instead of first being moved to the tail.
 
     The following items are ignored:
 
@@ -158,9 +163,10 @@ def is_delayed(queue: Queue[Any], position: Position) -> bool:
 def verified_until(queue: Queue[Any], ledger: Ledger, stored: Iterable[Offset]) -> Position:
     """Return the position up to which `--acked resend` need not resend records, or 0.
 
-    `stored` yields the offsets of the sink's records in ascending order. This function finds the
-    first confirmed record in the ledger that the sink lacks. Among the records before that one, it
-    returns the position of the last that the queue no longer stores, or 0 if there is none.
+    `stored` yields the offsets of the sink's records in ascending order. This function examines the
+    ledger's confirmed records in order, and stops at the first one that the sink lacks. It returns
+    the position of the last examined record that the sink has but the queue no longer stores. If
+    there is no such record, it returns 0.
 
     For example, the sink has items 1 to 8 of 10, and the queue still stores items 6 to 10. The
     result is item 5. Items 6 to 8 are resent although the sink has them, because a resend also

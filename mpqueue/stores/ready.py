@@ -29,9 +29,10 @@ I4  A pass (one call of drain()) delivers failing items last, so an application 
     OTHERS_PER_FAILURE items have overtaken them, and the next pass delivers them before any unread
     item. If the last item of a pass fails, the count of overtaking items restarts at 0.
 
-Two more kinds of items let others go first. One is an item that the application keeps releasing.
-The other is a "deferred" item: it may have crashed the consumer, and has been placed behind all
-other ready items until its turn to be retried comes (see isolation.py).
+The consumer also delivers two other kinds of items late. One is an item that the application keeps
+releasing. The other is a "deferred" item, which may have crashed the consumer. The consumer places
+a deferred item behind all other ready items until it is that item's turn to be retried (see
+isolation.py).
 """
 
 import bisect
@@ -47,13 +48,13 @@ _DEFERRED_RANK = 3 << 64
 
 
 class ReadyItems:
-    """The items that the consumer has already read past and that are ready for delivery again.
+    """The ready items that the consumer has already read, in delivery order.
 
-    They are sorted by a number called the rank, and then by sequence number. From first to last,
-    the order is:
+    The items are sorted by a number called the rank, and then by sequence number. From first to
+    last, the order is:
 
     - Ordinary items, which have rank 0.
-    - Items that may have caused a crash and whose turn has come (end_deferral()), with rank 1.
+    - Items that were deferred until end_deferral() was called, which have rank 1.
     - Failing items that an earlier consumer left, in two groups (I3).
     - Other failing items.
     - Deferred items, which may have caused a crash and are waiting for their turn.
@@ -77,9 +78,10 @@ class ReadyItems:
         self._pass_turn = 0
         self._next_pass_turn = inherited_turn
         self.shared_turn = inherited_turn
-        """The next consumer delivers unread items below this seq before failing items (I1).
+        """The sequence number that limits how many unread items overtake failing items (I1).
 
-        The value is saved in the store. If it is 0, the next consumer computes that seq itself.
+        The value is saved in the store. The next consumer delivers the unread items below this
+        sequence number before the failing items. If it is 0, that consumer computes its own limit.
         """
         self._pass_seq = 0  # The seq of the item that drain() delivered most recently.
         self._pass_failed = False  # Whether the item `_pass_seq` has failed since that delivery.
@@ -145,38 +147,43 @@ class ReadyItems:
         self._ranks[seq] = group + (due_ns or attempts)
 
     def rank_deferred(self, seq: int) -> None:
-        """Place an item that may have caused a crash behind all other ready items.
+        """Defer item `seq`, which may have caused a crash.
 
-        It stays there until end_deferral() is called. Call this before add().
+        A deferred item is placed behind all ready items that are not deferred. It stays there until
+        end_deferral() or pop_deferred() is called. Call this method before add().
         """
         self._ranks[seq] = _DEFERRED_RANK
 
     def is_deferred(self, seq: int) -> bool:
-        """Return whether rank_deferred() has placed item `seq` last in the delivery order."""
+        """Return whether item `seq` is deferred. See rank_deferred()."""
         return self._ranks.get(seq) == _DEFERRED_RANK
 
     def count_deferred(self) -> int:
-        """Return the number of ready items that rank_deferred() has placed behind all others."""
+        """Return the number of ready items that are deferred."""
         return len(self._sorted) - self._find((_DEFERRED_RANK, 0))
 
     def end_deferral(self) -> None:
-        """Move the items that rank_deferred() placed last to just ahead of the failing items."""
+        """End the deferral of all deferred items that are ready.
+
+        These items get rank 1, which places them after the ordinary items and before the failing
+        items in the delivery order.
+        """
         for _ in range(self.count_deferred()):
             seq = self._sorted.pop()[1]
             self._ranks[seq] = 1
             self.add(seq)
 
     def pop_deferred(self) -> int | None:
-        """Remove the first item that rank_deferred() placed last. Return its seq, or None."""
+        """Remove the first deferred item and return its seq. Return None if there is none."""
         count = self.count_deferred()
         return self._sorted.pop(-count)[1] if count else None
 
     def has_rank(self, seq: int) -> bool:
-        """Return whether item `seq` was placed later in the order since its last delivery."""
+        """Return whether item `seq` has a rank other than the default rank of ordinary items."""
         return seq in self._ranks
 
     def clear_rank(self, seq: int) -> None:
-        """Forget that an item was placed later in the delivery order."""
+        """Reset the rank of item `seq` to 0, which is the rank of ordinary items."""
         self._ranks.pop(seq, None)
 
     def let_others_go_first(self, end: int) -> None:
@@ -186,7 +193,7 @@ class ReadyItems:
     def pop(self, read: Callable[[int], int | None], end: int) -> int | None:
         """Remove and return the next seq to deliver, or return None if there is none.
 
-        Items that rank_deferred() has placed last are never returned.
+        This method never returns a deferred item.
 
         Args:
             read: Advances the consumer's read position, and returns the seq of the next unread item

@@ -7,8 +7,10 @@ from mpqueue._util import log
 # item could then be acked before its outbox rows are committed.
 _POSTGRES_MIN = 14
 
-# Queries for the watched tables that lack a trigger. The parameter is the name of the outbox table.
-# The second column is true if no changes are captured, and false if only TRUNCATE is missed.
+# These queries find the tables whose changes the outbox should capture, but which lack a trigger.
+# The parameter is the name of the outbox table. Each result row has the name of a table and a flag.
+# The flag is true if the outbox misses all changes to the table, and false if it misses only
+# TRUNCATE.
 INCOMPLETE = {
     # Find the watched tables that were dropped and created again. Dropping a table drops its
     # triggers, but leaves the `_mirror` helper table that watch() created for it (`_conflicts` in
@@ -18,11 +20,13 @@ INCOMPLETE = {
     "AND helper.name = ? || '_' || watched.name || suffix COLLATE NOCASE AND NOT EXISTS (SELECT 1 "
     "FROM main.sqlite_master WHERE tbl_name = watched.name COLLATE NOCASE AND "
     "instr(sql, helper.name))",
-    # Find the tables for which watch() must be called again:
-    # - A watched table that has no TRUNCATE trigger (the flag 32 in tgtype). Foreign tables are
-    #   exempt, because watch() gives them none.
-    # - A table without triggers from watch() whose parent table has them, or which was itself once
-    #   watched. watch() lists the watched tables in the SQL comment of the trigger function.
+    # Find the tables for which watch() must be called again. There are three cases:
+    # - The table has some of the triggers that watch() creates, but not the TRUNCATE trigger (the
+    #   flag 32 in tgtype). This case excludes foreign tables, because watch() does not create a
+    #   TRUNCATE trigger for them.
+    # - The table has none of those triggers, but its parent table has at least one.
+    # - The table has none of those triggers, but its name is in the list of watched tables.
+    #   watch() stores that list in the SQL comment of the trigger function.
     "postgres": "WITH watch AS (SELECT pg_proc.oid, obj_description(pg_proc.oid, 'pg_proc') AS "
     "names FROM pg_proc JOIN pg_class ON pronamespace = relnamespace AND proname = relname || "
     "'_watch' WHERE pg_class.oid = to_regclass(?)), triggers AS (SELECT tgrelid, "
@@ -79,7 +83,11 @@ def require_safe_writes(database: Database) -> None:
 
 
 def refuse_second_table(database: Database, table: str) -> None:
-    """Raise ValueError if the search_path hides an existing PostgreSQL table of this name."""
+    """Raise ValueError if `table` exists only in PostgreSQL schemas outside the search_path.
+
+    The relay would otherwise create a second outbox table with the same name. A name that includes
+    a schema is not checked.
+    """
     if database.kind != "postgres" or "." in table:
         return
     query = (

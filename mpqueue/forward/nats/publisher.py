@@ -9,11 +9,11 @@ Only the response to an ordinary message says why the message was rejected, or t
 as a duplicate. After an incomplete batch, the publisher therefore sends the next record as an
 ordinary message, and doubles the batch size after each success.
 
-The server drops a message whose id it remembers, even if the original message was removed. That
-record must be resent under another id, but the rest of its batch would already be stored, so the
-record would be out of order. If records may have been sent before, the publisher therefore first
-asks the server which ids it remembers. If the server is too old for that, the records are resent
-one at a time.
+The server drops a message as a duplicate if it remembers the message's id, even if the original
+message was removed from the stream. The publisher must then resend the record under another id. By
+that time, the server would have stored the rest of the batch, so the record would be out of order.
+If records may have been sent before, the publisher therefore first asks the server which ids it
+remembers. If the server is too old for that, the publisher resends the records one at a time.
 
 The server's other mechanisms cannot replace fast batches, as tests with NATS 2.15.3 show:
 
@@ -90,20 +90,23 @@ def predecessors(
 def limit_resend(batch: Sequence[Record], until: Offset, is_first: bool) -> Sequence[Record]:
     """Return the leading records that can be sent together in a resend up to the offset `until`.
 
-    The server may store only part of a batch, and a later check could not detect a missing message
-    just before the subject's first stored message, or just before the record `until`. Therefore:
+    The server may store only part of a batch. There are two places where a later check could not
+    detect a missing message, so the batch must not span either of them:
 
-    - The result includes only records below `until`.
-    - If no message precedes the batch (`is_first`), the result includes only the first record.
+    - Just before the record at `until`. The result therefore includes only records below `until`.
+    - Just before the subject's first stored message. If no message precedes the batch (`is_first`
+      is true), the result therefore includes only the first record.
     """
     below = [record for record in batch if record.offset < until]
     return below[:1] if is_first else below
 
 
 def _remembered(response: Any) -> int | None:
-    """Return the stream sequence number in a response to a message of `Publisher._recall()`.
+    """Interpret the server's response to one of the messages that `Publisher._recall()` sends.
 
-    Return 0 if the server does not remember the id, and None if the response is inconclusive.
+    If the server remembers the message id, return the stream sequence number of the original
+    message. Return 0 if the server does not remember the id, and None if the response is
+    inconclusive.
     """
     if response.get("duplicate"):
         return response.get("seq") or None
@@ -124,9 +127,11 @@ class Publisher:
         # The stream's message counters, as of the last call of `configure()`.
         self.totals = fast_batch.Totals()
         self._clustered = self._fast = False
-        # The stream's last sequence number before this connection's first fast batch. If the server
-        # reports a duplicate whose original has a higher number, a fast batch of this connection
-        # stored the original, although a reader may have removed it since.
+        # The last sequence number that the stream had when `send_fast()` was first called, or
+        # infinity before that call. When the server drops a message as a duplicate, it reports the
+        # stream sequence number of the original message. If that number is greater than this
+        # value, the publisher concludes that one of its own fast batches stored the original. The
+        # record then counts as stored, even if a reader has since removed it from the stream.
         self._first_batch_after = math.inf
         self._serial = False  # Whether the stream's settings rule out fast batches.
         self._size = GAP_SEARCH_LIMIT  # The maximum number of records in the next fast batch.
@@ -249,9 +254,11 @@ class Publisher:
 
         If the server remembers an id whose message still exists, the record moves to `acks`.
 
-        Together, the dicts cover a prefix of `batch`. The prefix ends before the first record for
-        which the server's answer is inconclusive, or which this connection has stored and a reader
-        has since removed. `_send_ordinary()` handles those cases.
+        Together, the two dicts cover the leading records of `batch`. They end before the first
+        record to which either of these cases applies, both of which `_send_ordinary()` handles:
+
+        - The server's answer about the record's id is inconclusive.
+        - This connection has stored the record, and a reader has since removed it.
         """
         pending = list(salts)
         while pending:
