@@ -237,8 +237,9 @@ def _check_fields(sent: object, received: object) -> None:
                 raise
     elif isinstance(sent, int) and isinstance(received, float) and float(sent) != sent:
         raise ValueError(
-            f"the consumer would receive the integer {sent} as the float {float(sent)}; declare "
-            "the field as int or int | float, or convert the value with float()"
+            f"the integer {sent} is too large for a float field, so the consumer would receive the "
+            f"rounded value {float(sent)}; declare the field as int or int | float, or convert the "
+            "value with float()"
         )
     elif isinstance(sent, str) and sent != received and _NANOSECONDS.search(sent):
         raise ValueError(

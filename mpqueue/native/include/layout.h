@@ -135,7 +135,7 @@ static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 8
 #define MPQ_EXT_NOT_BEFORE 1u /* due time, as a u64 in ns since 1970 */
 #define MPQ_EXT_ATTEMPTS 2u /* number of earlier delivery attempts, as a u32 */
 #define MPQ_EXT_ORIGIN 3u /* the item's original ID: u8 uuid[16], u64 epoch, u64 seq */
-#define MPQ_EXT_KEY 4u /* deduplication key, 1 .. MPQ_DEDUP_KEY_MAX bytes */
+#define MPQ_EXT_KEY 4u /* deduplication key, which is not empty and may be encrypted */
 /* The maximum size of a deduplication key in bytes. Encrypting the key adds 16 bytes. */
 #define MPQ_DEDUP_KEY_MAX 1024u
 /* The size in bytes of the secret that protects deduplication keys in an encrypted queue. */

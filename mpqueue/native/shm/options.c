@@ -79,8 +79,9 @@ mpq_status mpq_options_check_match(struct mpq_queue *queue, uint32_t given,
     const struct mpq_options now = queue->initial_options;
     if ((given & MPQ_GIVEN_KEY_WINDOW) != 0 && now.key_window < wanted->key_window)
         return mpq_fail(error, MPQ_MISMATCH,
-                        "%s: the queue deduplicates the last %u keys, but key_window = %u was "
-                        "requested; leave the option out, or create another queue",
+                        "%s: the queue deduplicates only the last %u keys, but the larger "
+                        "key_window = %u was requested; leave the option out, or create another "
+                        "queue",
                         queue->path, now.key_window, wanted->key_window);
     if ((given & MPQ_GIVEN_DURABILITY) != 0 && now.durability < wanted->durability) {
         static const char *const names[] = {"none", "interval", "group", "sync"};

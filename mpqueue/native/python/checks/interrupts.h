@@ -7,7 +7,8 @@
 #include <stdatomic.h>
 
 /* The number of times that the program has received SIGINT or SIGTERM and its signal handler did
- * not raise. */
+ * not raise. If the C handler is installed (see I2 in interrupts.c), it also increments this count
+ * for each of those signals, even if the Python handler then raises. */
 extern atomic_uint signals_handled;
 
 /* Starts counting the signals that interrupt the main thread (see interrupts.c). This may run
