@@ -92,7 +92,7 @@ def test_msgspec_rejects_an_integer_that_a_float_would_round(form: Any) -> None:
         (dict[str, list[float]], {"a": [1, exact + 1]}),
         (set[float], [1, exact + 1]),
     ):
-        with pytest.raises(ValueError, match=f"would receive the integer -?{exact + 1} as"):
+        with pytest.raises(ValueError, match=f"the integer -?{exact + 1} is too large"):
             Msgspec(kind, form).encode(value)
     codec = Msgspec(tuple[int, float], form)
     assert codec.decode(codec.encode([exact + 1, exact + 2])) == (exact + 1, exact + 2)
