@@ -10,6 +10,7 @@ following modules detects one sign of incomplete work:
 - `background_work`: The block only passes the work to a thread, task or process.
 - `late_commit`: The work is in a database transaction that is not committed.
 - `buffered_output`: The output of the work is still in the buffer of a file.
+- `compressed_output`: The output is in a compressed file that is still open.
 - `uncommitted`: A put that the work started is unfinished.
 - `unawaited`: The work was a call of a coroutine function without `await`.
 - `executors`: An executor has rejected the work because the program is stopping.

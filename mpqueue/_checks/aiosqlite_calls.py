@@ -9,6 +9,7 @@ versions of SQLite make them wait with the GIL held, which deadlocks a query tha
 
 import math
 import threading
+import weakref
 from collections.abc import Callable
 from typing import Any, Self
 
@@ -31,6 +32,10 @@ class _Reply:
     def call_soon_threadsafe(self, _setter: object, _future: object, outcome: object) -> None:
         self.outcome = outcome
         self.is_ready.set()
+
+
+# The last call on each connection that timed out.
+_abandoned: weakref.WeakKeyDictionary[Any, _Reply] = weakref.WeakKeyDictionary()
 
 
 def thread_of(connection: Any) -> threading.Thread:
@@ -62,12 +67,14 @@ def call[T](connection: Any, function: Callable[[Any], T], timeout: float = math
     Raises:
         TimeoutError: The function did not finish in `timeout` seconds, or the thread has ended.
     """
+    if timeout < math.inf and (last := _abandoned.get(connection)) and not last.is_ready.is_set():
+        raise TimeoutError("the aiosqlite connection has been busy since an earlier timeout")
     reply, deadline = start(connection, function), monotonic() + timeout
     while not reply.is_ready.wait(_POLL_S):
         if not thread_of(connection).is_alive():
             raise TimeoutError("the thread of the aiosqlite connection has ended")
         if monotonic() > deadline:
-            reply.is_abandoned = True
+            reply.is_abandoned, _abandoned[connection] = True, reply
             raise TimeoutError(f"the aiosqlite connection was busy for {timeout} seconds")
     if isinstance(reply.outcome, BaseException):
         raise reply.outcome

@@ -15,6 +15,7 @@ from types import CodeType, FrameType
 
 from mpqueue._checks import (
     buffered_output,
+    compressed_output,
     late_commit,
     private_connections,
     resources,
@@ -48,6 +49,7 @@ class _Block:
     # watch_resources() fills in the remaining fields when the statement first runs.
     used: resources.Resources | None = None
     files: set[str] | None = None  # The names that may refer to buffered files.
+    archives: list[str] = field(default_factory=list)  # The names of compressed files to check.
     has_databases: bool = True
     private: set[str] | None = None  # The names that may refer to private connections.
     # The names that may refer to a connection when the block ends. A name that has no value yet is
@@ -62,6 +64,11 @@ class _Block:
     def may_ack(self) -> bool:
         """Whether the block contains an explicit ack."""
         return any(getattr(node, "attr", "") in ("ack", "ack_many") for node in ast.walk(self.node))
+
+    @cached_property
+    def variables(self) -> set[str]:
+        """The variables that the block refers to."""
+        return {node.id for node in ast.walk(self.node) if isinstance(node, ast.Name)}
 
 
 def watch_resources(frame: FrameType) -> None:
@@ -85,6 +92,7 @@ def watch_resources(frame: FrameType) -> None:
     has_databases = any(map(late_commit.is_database, values + enclosing))
     if (files := block.files) is None:
         block.has_databases, block.connections = has_databases, _possible_connections(frame, block)
+        block.archives = _archives(frame, block)
         files = block.files = _possible_files(frame, block)
     if has_databases and not late_commit.is_sequential():
         enclosing += _entered_before_item(frame, block) + _private_among(values, frame, block)
@@ -98,11 +106,17 @@ def watch_resources(frame: FrameType) -> None:
     actions = [check] if check else []
     if files:
         actions.insert(0, partial(buffered_output.flush_in_caller, frame.f_code, files))
+    for name in block.archives:
+        file = source.look_up(frame, name)
+        # Another thread or task could write to the file, unless the block itself refers to it.
+        is_own = name in block.variables or late_commit.is_sequential()
+        if is_own and compressed_output.is_checkable(file):
+            actions.append(compressed_output.write_check(file))
     if _used_by(frame, block).imports:
         actions.append(partial(_check_imported, frame.f_code, blocks, line, block))
     if actions:
         uncommitted.before_ack(frame, actions)
-    if actions or block.has_databases:
+    if actions or block.has_databases or block.archives:
         return
     # This block uses no file or database. Looking up names is slow, so remove the block from the
     # cache of blocks to check. Two other kinds of `with` statements need no check either, and are
@@ -200,6 +214,18 @@ def _possible_files(frame: FrameType, block: _Block) -> set[str]:
     # The block may write to them in a way that the search of the source code does not find.
     entered = block.outer + block.own
     return written | {x for x in entered if buffered_output.is_file(source.look_up(frame, x))}
+
+
+def _archives(frame: FrameType, block: _Block) -> list[str]:
+    """Return the names of the compressed files that the enclosing `with` statements have opened.
+
+    The result is empty if the block decides about its output itself, by calling ack() or flush().
+    """
+    if block.may_ack or any(getattr(x, "attr", "") == "flush" for x in ast.walk(block.node)):
+        return []
+    return [
+        x for x in block.opened if x and compressed_output.is_checkable(source.look_up(frame, x))
+    ]
 
 
 def _possible_databases(frame: FrameType, block: _Block) -> list[object]:

@@ -3,9 +3,6 @@
 After `file.write(line)` or `print(line)`, the line is normally still in the process's buffer. If
 the item were acked and the process then killed, both the item and the line would be lost.
 
-A flush cannot protect a compressed file or an archive, which is incomplete until it is closed. The
-ack is therefore refused while the work has such a file open.
-
 Python has no list of open files, so this module finds them in the source code. An *output* is the
 dotted name of an object that the code writes to, such as "self.log" for `self.log.write(line)`.
 
@@ -21,10 +18,9 @@ import ast
 import gc
 import io
 import os
-import stat
 import sys
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from types import CodeType, FrameType
 from typing import Any
@@ -32,10 +28,9 @@ from weakref import WeakKeyDictionary
 
 from mpqueue._checks import source
 from mpqueue._checks.call_stack import frame_of
-from mpqueue._util import compressed, linux, readiness
-from mpqueue.exceptions import UnsettledItem
+from mpqueue._util import readiness
 
-_METHODS = frozenset({"write", "writelines", "writerow", "writerows", "writestr"})
+_METHODS = frozenset({"write", "writelines", "writerow", "writerows"})
 # The calls whose first argument is a file, as in csv.writer(file) and pandas' frame.to_csv(file).
 _FILE_FIRST = frozenset({"writer", "DictWriter", "to_csv", "to_json"})
 # The wrappers of a file, as (module, class, attribute with the wrapped object).
@@ -82,14 +77,14 @@ def output_of(call: ast.Call) -> ast.AST | None:
 
 
 def may_be_file(frame: FrameType, output: str) -> bool:
-    """Return whether the dotted name `output` refers to a file, or has no value yet."""
+    """Return whether the dotted name `output` refers to a buffered file, or has no value yet."""
     value = _value_of(frame, output)
-    return value is None or _file_of(value, _needs_check) is not None
+    return value is None or is_file(value)
 
 
 def is_file(value: object) -> bool:
     """Return whether `value` is a buffered, writable file from open(), or a wrapper of one."""
-    return _file_of(value, _is_buffered) is not None
+    return _file_of(value) is not None
 
 
 def flush_in_caller(code: CodeType, outputs: Iterable[str]) -> None:
@@ -103,84 +98,43 @@ def _value_of(frame: FrameType, output: str) -> object:
     return sys.stdout if name == STDOUT else source.look_up(frame, name)
 
 
-def _is_buffered(binary: Any) -> bool:
-    # Compare by identity, because `in` could call a metaclass's __eq__().
-    is_buffered = type(binary) is io.BufferedWriter or type(binary) is io.BufferedRandom
-    return is_buffered and type(binary.raw) is io.FileIO
-
-
-def _needs_check(binary: Any) -> bool:
-    return _is_buffered(binary) or bool(compressed.format_of(type(binary)))
-
-
-def _file_of(value: Any, matches: Callable[[Any], bool]) -> Any:
-    """Return the file that `value` is or writes to, or None. The file may be closed.
-
-    A file counts only if `matches` is true for it or, if it is a text file, for its binary file.
-    """
+def _file_of(value: Any) -> Any:
+    """Return the buffered file that `value` is or writes to, or None. The file may be closed."""
     for module, kind, attribute in _WRAPPERS:
         if type(value) is getattr(sys.modules.get(module), kind, None):
-            return _file_of(vars(value).get(attribute), matches)
+            return _file_of(vars(value).get(attribute))
     for module, kind, attribute in _ASYNC_WRAPPERS:
         if type(value) is getattr(sys.modules.get(module), kind, None):
             # Ignore an unseekable file, such as a pipe. Flushing it could block the event loop, and
             # deadlock if the pipe's reader is a task in that loop.
-            file = _file_of(vars(value).get(attribute), matches)
+            file = _file_of(vars(value).get(attribute))
             return file if file and (file.closed or file.seekable()) else None
     if type(value) is _csv.Writer:
         # A CSV writer has no attribute for its file. It does hold the file's bound write() method,
         # so find the file through that method.
         methods = (getattr(each, "__wrapped__", each) for each in gc.get_referents(value))
-        files = (_file_of(getattr(each, "__self__", None), matches) for each in methods)
-        return next(filter(None, files), None)
+        return next(filter(None, (_file_of(getattr(x, "__self__", None)) for x in methods)), None)
     with suppress(ValueError):  # The file was detached.
-        if matches(_binary_of(value)):
+        binary = value.buffer if type(value) is io.TextIOWrapper else value
+        # Compare by identity, because `in` could call a metaclass's __eq__().
+        is_buffered = type(binary) is io.BufferedWriter or type(binary) is io.BufferedRandom
+        if is_buffered and type(binary.raw) is io.FileIO:
             return value
     return None
-
-
-def _binary_of(file: Any) -> Any:
-    return file.buffer if type(file) is io.TextIOWrapper else file
 
 
 def flush(frame: FrameType, outputs: Iterable[str]) -> None:
     """Flush the files that the dotted names in `outputs` refer to in `frame`.
 
-    Nothing is raised for a name that has the suffix OPTIONAL.
-
-    Raises:
-        OSError: A flush failed.
-        UnsettledItem: One of the files is a compressed file or an archive that is still open.
+    Raise OSError if a flush fails, unless the name has the suffix OPTIONAL.
     """
     for output in outputs:
         ignored = [OSError] if output.endswith(OPTIONAL) else []
-        if (file := _file_of(_value_of(frame, output), _needs_check)) is None:
-            continue
-        if compressed.format_of(type(_binary_of(file))):
-            if not ignored:
-                _refuse_if_incomplete(file)
-        else:
+        if file := _file_of(_value_of(frame, output)):
             lock = _locks.get(file) or _locks.setdefault(file, threading.RLock())
             # ValueError means that the file was closed, which has flushed it.
             with suppress(ValueError, *ignored), lock:
                 _flush_completely(file)
-
-
-def _refuse_if_incomplete(file: Any) -> None:
-    """Raise UnsettledItem if a compressed file or an archive on a disk is modified and open."""
-    descriptor = compressed.descriptor_of(binary := _binary_of(file))
-    if descriptor is None or not stat.S_ISREG(os.fstat(descriptor).st_mode):
-        return
-    if file is not binary:
-        file.flush()  # The position does not include the text that is still buffered.
-    if compressed.position(binary) != 0:
-        raise UnsettledItem(
-            f"the code that processed the item writes to the {compressed.format_of(type(binary))} "
-            f"file {linux.descriptor_path(descriptor)!r}, which is incomplete until it is closed, "
-            "so an ack could lose the output. Nothing was acked. Open and close the file for each "
-            "item. To write many items to one file, call ack_many() or task_done() after closing "
-            "it. If the output may be lost, call item.ack() at the end of the block"
-        )
 
 
 def _flush_completely(file: Any) -> None:

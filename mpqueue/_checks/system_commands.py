@@ -8,6 +8,7 @@ import _signal
 import functools
 import os
 import sys
+from collections.abc import Callable
 from types import BuiltinFunctionType, FrameType
 
 from mpqueue._checks import unawaited, uncommitted
@@ -17,24 +18,28 @@ _SIGNALS = _signal.SIGINT, _signal.SIGQUIT
 _INTERRUPTED = {code for each in _SIGNALS for code in (-each, 128 + each)}
 
 
-@functools.cache
-def watch() -> None:
-    """Replace `os.system()` with a function that records the interruptions that callers ignore."""
-    if not isinstance(original := os.system, BuiltinFunctionType):  # A test has installed a mock.
-        return
+class _System:
+    """Replaces `os.system`. Like that built-in function, it does not bind to an instance."""
 
-    @functools.wraps(original)
-    def system(command: str) -> int:
-        status: int = original(command)
-        caller = sys._getframe().f_back
+    def __init__(self, original: Callable[[str], int]) -> None:
+        functools.update_wrapper(self, original)
+        self.__module__, self._original = "os", original
+
+    def __call__(self, command: str) -> int:
+        status, caller = self._original(command), sys._getframe().f_back
         is_interrupted = status > 0 and os.waitstatus_to_exitcode(status) in _INTERRUPTED
         if is_interrupted and caller and _discards_result(caller):
             uncommitted.record_interrupted_command()
         return status
 
-    # pickle must find the wrapper under its name, as in `Pool.map(os.system, commands)`.
-    system.__module__ = "os"
-    vars(os)["system"] = system
+    def __reduce__(self) -> str:
+        return "system"  # This allows calls such as `Pool.map(os.system, commands)`.
+
+
+def watch() -> None:
+    """Make `os.system()` record the interruptions that its callers ignore."""
+    if isinstance(os.system, BuiltinFunctionType):  # It has not been wrapped or mocked.
+        vars(os)["system"] = _System(os.system)
 
 
 def _discards_result(caller: FrameType) -> bool:

@@ -51,7 +51,7 @@ _UNCOMMITTED = "appended to a batch that is not committed", "Commit the batch"
 _IN_TRANSACTION = "called Outbox.add() in a transaction that is still open", "Commit it"
 _NOT_AWAITED = "called AsyncQueue.put() or put_many() without awaiting it", "Await the put"
 _INTERRUPTED = (
-    "ignored that Ctrl-C or another signal interrupted a command in os.system()",
+    "ignored the status of an os.system() command that a signal interrupted",
     "Check the command's exit status, for example with subprocess.run(check=True),",
 )
 _FAILED = "ran a put in a task that failed, and did not retrieve the exception", "Await the task"

@@ -5,7 +5,9 @@ import io
 import logging
 import os
 import sys
+import tempfile
 import weakref
+from pathlib import Path
 from typing import Any
 
 from mpqueue._util import descriptors, linux
@@ -36,7 +38,7 @@ class DeletionCheck:
 
         The offsets of the files that still exist are saved for the next call, and closed files are
         forgotten. The files of logging handlers are never returned. Neither is a scratch file,
-        which the current job has opened and whose directory has been deleted too.
+        which the current job has opened in a temporary directory that has been deleted.
         """
         for reference, before in list(self._offsets.items()):
             try:
@@ -46,7 +48,7 @@ class DeletionCheck:
             except OSError, ValueError:  # The file was collected or closed.
                 del self._offsets[reference]
                 continue
-            if not deleted or (reference in self._new and _lacks_directory(descriptor)):
+            if not deleted or (reference in self._new and _is_scratch(descriptor)):
                 self._offsets[reference] = offset
             elif not _is_log(descriptor):
                 return linux.descriptor_path(descriptor).removesuffix(" (deleted)")
@@ -54,8 +56,11 @@ class DeletionCheck:
         return None
 
 
-def _lacks_directory(descriptor: int) -> bool:
-    return not os.path.exists(os.path.dirname(linux.descriptor_path(descriptor)))
+def _is_scratch(descriptor: int) -> bool:
+    directory = Path(linux.descriptor_path(descriptor)).parent
+    return (
+        directory.is_relative_to(Path(tempfile.gettempdir()).resolve()) and not directory.exists()
+    )
 
 
 def _is_log(descriptor: int) -> bool:

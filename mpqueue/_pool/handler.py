@@ -49,7 +49,8 @@ _DETAILS_MAX = 50_000
 # have stopped a subprocess of that job, so the job's success cannot be trusted. This variable is
 # not set if no job in this worker has started a subprocess.
 _signaled_job: object = None
-_interrupted_job: object = None  # The job that was running at the last _thread.interrupt_main().
+_interruptible_job: object = None  # The job whose own code is running, as opposed to the pool's.
+_interrupted_job: object = None  # The value of `_interruptible_job` at the last interrupt_main().
 
 
 @dataclass(frozen=True)
@@ -178,6 +179,7 @@ def _run_jobs(
     files: output.OpenFiles,
     job_file: JobFile | None,
 ) -> None:
+    global _interruptible_job
     queue = application.queue
     pid, reported, codec = os.getpid(), "", queue._bound_codec
     has_failed = False
@@ -210,8 +212,12 @@ def _run_jobs(
         try:
             if check := databases.begin_job():
                 uncommitted.before_ack(sys._getframe(), [check])
-            if (result := handler(value)) is not None:
-                completion.finish(result, loop.run)
+            try:
+                _interruptible_job = fields
+                if (result := handler(value)) is not None:
+                    completion.finish(result, loop.run)
+            finally:
+                _interruptible_job = None
             # If the handler forked and the child has returned here, end the child. Only the worker
             # may report the job and take the next one.
             if os.getpid() != pid:
@@ -493,7 +499,7 @@ def _disregard_termination() -> None:
     def interrupt_job(number: signal.Signals = signal.SIGINT, /) -> None:
         global _interrupted_job
         if number == signal.SIGINT:
-            _interrupted_job = job.running
+            _interrupted_job = _interruptible_job
         interrupt_main(number)
 
     vars(_thread)["interrupt_main"] = interrupt_job
@@ -517,7 +523,7 @@ def _ignore(number: int, frame: object) -> None:
     Raise KeyboardInterrupt instead if the running job has called `_thread.interrupt_main()`.
     """
     global _interrupted_job, _signaled_job
-    if number == signal.SIGINT and job.running is not None and job.running is _interrupted_job:
+    if number == signal.SIGINT and _interrupted_job and _interrupted_job is _interruptible_job:
         _interrupted_job = None
         raise KeyboardInterrupt
     if subprocesses.were_used():

@@ -32,6 +32,13 @@ def descriptor_of(file: Any) -> int | None:
         return None
 
 
+def was_opened_by_path(file: Any) -> bool:
+    """Return whether a compressed file or zip archive has opened its underlying file itself."""
+    # The attributes belong to gzip, to bz2 and lzma, to zstd, and to zipfile.
+    owns = any(getattr(file, name, None) for name in ("myfileobj", "_closefp", "_close_fp"))
+    return owns or not getattr(file, "_filePassed", True)
+
+
 def position(file: Any) -> float:
     """Return a number that is 0 for an unmodified compressed file and changes with every write."""
     # While a member of a zip file is open for writing, its size is unknown. Return NaN then. NaN is

@@ -234,10 +234,10 @@ void mpq_release_blocks(mpq_io *io, int fd, uint64_t from, uint64_t file_bytes)
 
 /* ---- signals */
 
-bool mpq_address_space_is_limited(void)
+uint64_t mpq_address_space_limit(void)
 {
     struct rlimit limit;
-    return getrlimit(RLIMIT_AS, &limit) == 0 && limit.rlim_cur != RLIM_INFINITY;
+    return getrlimit(RLIMIT_AS, &limit) == 0 ? limit.rlim_cur : UINT64_MAX;
 }
 
 bool mpq_signal_is_fault(const siginfo_t *info)

@@ -68,8 +68,8 @@ void mpq_release_blocks(mpq_io *io, int fd, uint64_t from, uint64_t file_bytes);
  * writable file mapping that starts at `base`. */
 void mpq_release_mapped_blocks(mpq_io *io, uint8_t *base, uint64_t from, uint64_t to);
 
-/* Returns true if RLIMIT_AS limits the total size of this process's mappings. */
-bool mpq_address_space_is_limited(void);
+/* Returns the limit in bytes on the total size of this process's mappings, or UINT64_MAX. */
+uint64_t mpq_address_space_limit(void);
 
 /* Returns true if a memory access by this thread caused the SIGBUS. Async-signal-safe. */
 bool mpq_signal_is_fault(const siginfo_t *info);

@@ -273,12 +273,15 @@ void mpq_segments_evict_all(struct mpq_queue *queue)
             evict_slot(queue, i);
 }
 
-/* Without a limit, the mappings are kept, because the first flush through a new mapping must write
- * the segment's unflushed frames again (see `flushed_before`). */
+/* Mappings are otherwise kept, because creating one is slow. The first flush through a new mapping
+ * must also write the segment's unflushed frames again (see `flushed_before`). */
 void mpq_segments_evict_idle(struct mpq_queue *queue)
 {
     MPQ_ASSERT_QUEUE_LOCKED(queue);
-    if (!mpq_address_space_is_limited())
+    uint64_t mapped = 0;
+    for (unsigned i = 0; i < MPQ_MAX_MAPPINGS; i++)
+        mapped += queue->maps[i] != nullptr ? queue->maps[i]->bytes : 0;
+    if (mapped <= RESIDENT_BYTES || mapped <= mpq_address_space_limit() / 4)
         return;
     for (unsigned i = 0; i < MPQ_MAX_MAPPINGS; i++) {
         const struct mpq_segment *segment = queue->maps[i];

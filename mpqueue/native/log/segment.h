@@ -42,8 +42,9 @@ static inline struct mpq_segment *mpq_segment_mapped(struct mpq_queue *queue, ui
 void mpq_segment_prefetch(const struct mpq_segment *segment, uint64_t from, uint64_t to);
 void mpq_segments_evict_all(struct mpq_queue *queue);
 
-/* Drops the mappings that have not been used recently, if the process's address space is limited.
- * The caller holds queue->mutex, and must not keep a pointer to a mapping without a reference. */
+/* Drops the mappings that have not been used recently, if the handle's mappings take more than a
+ * quarter of RLIMIT_AS. The caller holds queue->mutex, and must not keep a pointer to a mapping
+ * without a reference. */
 void mpq_segments_evict_idle(struct mpq_queue *queue);
 
 /* Drops the mappings of reclaimed segments. A mapping stays only if its file is kept for reuse and

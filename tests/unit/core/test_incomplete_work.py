@@ -9,6 +9,7 @@ import lzma
 import os
 import pickle
 import sys
+import tempfile
 import zipfile
 from collections.abc import Iterator
 from compression import zstd
@@ -51,41 +52,37 @@ def test_an_open_archive_prevents_the_ack(q: Any, tmp_path: Path) -> None:
     assert len(q) == 1
 
 
-def test_task_done_refuses_rows_in_an_open_compressed_file(q: Any, tmp_path: Path) -> None:
-    with gzip.open(tmp_path / "out", "wt") as file:
-        writer = csv.writer(file)
-        writer.writerow([q.get()])
+def test_only_a_block_that_writes_is_refused(q: Any, tmp_path: Path) -> None:
+    q.put(b"invalid")
+    with gzip.open(tmp_path / "out", "wt") as rejects, q.consumer() as consumer:
+        rejects.write("header")
         with refusal("gzip file"):
-            q.task_done()
-    q.task_done()
-    assert len(q) == 0
+            for item in consumer.drain():
+                with item:
+                    if item.value == b"invalid":
+                        csv.writer(rejects).writerow([item.value])
+    assert len(q) == 1
 
 
-@pytest.mark.parametrize("how", ["closed", "rotated", "memory", "pipe", "explicit"])
+@pytest.mark.parametrize("how", ["closed", "memory", "temporary", "device"])
 def test_other_uses_of_a_compressed_file_allow_the_ack(q: Any, tmp_path: Path, how: str) -> None:
-    reader, writer = os.pipe()
-    with open(reader), open(writer, "wb") as pipe, q.consumer() as consumer:
-        file = gzip.open({"memory": io.BytesIO(), "pipe": pipe}.get(how, tmp_path / "out"), "wt")
-        with consumer.reserve() as item:
-            file.write("text")
-            if how in ("closed", "rotated"):
-                file.close()
-            if how == "rotated":
-                file = gzip.open(tmp_path / "next", "wt")
-            if how == "explicit":
-                item.ack()
-        file.close()
+    with tempfile.TemporaryFile() as temporary, q.consumer() as consumer:
+        targets = {"memory": io.BytesIO(), "temporary": temporary, "device": os.devnull}
+        with gzip.open(targets.get(how, tmp_path / "out"), "wt") as file:
+            item = consumer.reserve()
+            with item:
+                file.write("text")
+                if how == "closed":
+                    file.close()
     assert len(q) == 0
 
 
-def test_a_file_whose_errors_are_ignored_allows_the_ack(q: Any, tmp_path: Path) -> None:
-    with gzip.open(tmp_path / "out", "wt") as log, q.consumer() as consumer:
+def test_a_block_that_flushes_its_compressed_file_is_acked(q: Any, tmp_path: Path) -> None:
+    with zstd.open(tmp_path / "out", "wb") as file, q.consumer() as consumer:
         item = consumer.reserve()
         with item:
-            try:  # noqa: SIM105
-                log.write("text")
-            except OSError:
-                pass
+            file.write(item.value)
+            file.flush(file.FLUSH_FRAME)
     assert len(q) == 0
 
 
@@ -110,3 +107,4 @@ def test_code_that_reads_the_status_of_a_command_decides_about_the_ack(q: Any) -
         assert os.system(INTERRUPTED) != 0
     assert len(q) == 0
     assert pickle.loads(pickle.dumps(os.system)) is os.system
+    assert type("Runner", (), {"run": os.system})().run("true") == 0
