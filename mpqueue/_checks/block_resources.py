@@ -217,15 +217,14 @@ def _possible_files(frame: FrameType, block: _Block) -> set[str]:
 
 
 def _archives(frame: FrameType, block: _Block) -> list[str]:
-    """Return the names of the compressed files that the enclosing `with` statements have opened.
+    """Return the names of the compressed files that `with` statements opened before the item.
 
     The result is empty if the block decides about its output itself, by calling ack() or flush().
     """
     if block.may_ack or any(getattr(x, "attr", "") == "flush" for x in ast.walk(block.node)):
         return []
-    return [
-        x for x in block.opened if x and compressed_output.is_checkable(source.look_up(frame, x))
-    ]
+    names = block.opened.union(source.dotted_name(each.optional_vars) for each in block.node.items)
+    return [x for x in names if x and compressed_output.is_checkable(source.look_up(frame, x))]
 
 
 def _possible_databases(frame: FrameType, block: _Block) -> list[object]:

@@ -37,9 +37,9 @@ def write_check(value: Any) -> Callable[[], None]:
             raise UnsettledItem(
                 f"the `with item:` block wrote to the {compressed.format_of(type(file))} file "
                 f"{linux.descriptor_path(descriptor)!r}, which is incomplete until it is closed, "
-                "so an ack could lose the output. Nothing was acked. Open and close the file for "
-                "each item. To write many items to one file, call ack_many() after closing it. If "
-                "the output may be lost, call item.ack() at the end of the block"
+                "so an ack could lose the output. Nothing was acked. Open and close the file "
+                "inside the block. To write many items to one file, call ack_many() after closing "
+                "it. If the output may be lost, call item.ack() at the end of the block"
             )
 
     return check

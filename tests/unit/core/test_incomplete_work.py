@@ -52,6 +52,17 @@ def test_an_open_archive_prevents_the_ack(q: Any, tmp_path: Path) -> None:
     assert len(q) == 1
 
 
+def test_a_file_for_one_item_must_be_closed_before_the_ack(q: Any, tmp_path: Path) -> None:
+    with q.consumer() as consumer:
+        item = consumer.reserve()
+        with refusal("gzip file"), gzip.open(tmp_path / "out", "wb") as file, item:
+            file.write(item.value)
+        item = consumer.reserve()
+        with item, gzip.open(tmp_path / "out", "wb") as file:
+            file.write(item.value)
+    assert len(q) == 0
+
+
 def test_only_a_block_that_writes_is_refused(q: Any, tmp_path: Path) -> None:
     q.put(b"invalid")
     with gzip.open(tmp_path / "out", "wt") as rejects, q.consumer() as consumer:
