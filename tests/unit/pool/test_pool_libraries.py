@@ -73,6 +73,20 @@ def test_a_job_can_limit_its_time_with_interrupt_main(rig: Rig) -> None:
     assert rig.run(handle, start_method="fork", max_attempts=1).done == 1
 
 
+def test_interrupt_main_does_not_interrupt_the_report_of_a_failure(rig: Rig) -> None:
+    class LateError(Exception):
+        def __str__(self) -> str:
+            _thread.interrupt_main()  # This acts like a timer that the job has not canceled.
+            return "the real cause"
+
+    def handle(_: int) -> None:
+        raise LateError
+
+    rig.q.put(1)
+    rig.run(handle, start_method="fork", max_attempts=1)
+    assert ["the real cause" in letter.last_failure for letter in rig.q.dead] == [True]
+
+
 def test_a_job_can_delete_a_scratch_file_that_it_keeps_open(rig: Rig) -> None:
     logs = []
 
