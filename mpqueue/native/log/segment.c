@@ -273,11 +273,10 @@ void mpq_segments_evict_all(struct mpq_queue *queue)
             evict_slot(queue, i);
 }
 
-/* Mappings are otherwise kept, because creating one is slow. The first flush through a new mapping
- * must also write the segment's unflushed frames again (see `flushed_before`). */
-void mpq_segments_evict_idle(struct mpq_queue *queue)
+/* Drops the mappings that have not been used recently, if the handle's mappings take more than a
+ * quarter of RLIMIT_AS. Below that limit they are kept, because creating a mapping is slow. */
+static void evict_idle(struct mpq_queue *queue)
 {
-    MPQ_ASSERT_QUEUE_LOCKED(queue);
     uint64_t mapped = 0;
     for (unsigned i = 0; i < MPQ_MAX_MAPPINGS; i++)
         mapped += queue->maps[i] != nullptr ? queue->maps[i]->bytes : 0;
@@ -481,6 +480,7 @@ struct mpq_segment *mpq_segment_map(struct mpq_queue *queue, uint64_t generation
     struct mpq_segment *segment = mpq_segment_mapped(queue, generation);
     if (segment != nullptr)
         return touch(queue, segment);
+    evict_idle(queue);
     mpq_io *io = queue->io;
     char name[MPQ_NAME_MAX];
     mpq_segment_name(generation, name);
@@ -521,8 +521,6 @@ struct mpq_segment *mpq_segment_acquire(struct mpq_queue *queue, uint64_t genera
                                         struct mpq_error *error)
 {
     mpq_guarded_lock(queue);
-    if (mpq_segment_mapped(queue, generation) == nullptr)
-        mpq_segments_evict_idle(queue);
     struct mpq_segment *segment = mpq_segment_map(queue, generation, error);
     if (segment != nullptr)
         mpq_segment_retain(segment);

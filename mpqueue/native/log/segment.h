@@ -18,7 +18,8 @@ void mpq_segment_name(uint64_t generation, char name[MPQ_NAME_MAX]);
 bool mpq_segment_parse_name(const char *name, uint64_t *generation);
 
 /* Returns the segment's mapping, creating it if necessary, or NULL on error. The mapping table
- * owns the reference. The caller holds queue->mutex but not the header lock. */
+ * owns the reference, so the pointer is valid only until another segment is mapped. The caller
+ * holds queue->mutex but not the header lock. */
 struct mpq_segment *mpq_segment_map(struct mpq_queue *queue, uint64_t generation,
                                     struct mpq_error *error);
 
@@ -41,11 +42,6 @@ static inline struct mpq_segment *mpq_segment_mapped(struct mpq_queue *queue, ui
  * cached costs a separate disk read. The range may extend past the end of the segment. */
 void mpq_segment_prefetch(const struct mpq_segment *segment, uint64_t from, uint64_t to);
 void mpq_segments_evict_all(struct mpq_queue *queue);
-
-/* Drops the mappings that have not been used recently, if the handle's mappings take more than a
- * quarter of RLIMIT_AS. The caller holds queue->mutex, and must not keep a pointer to a mapping
- * without a reference. */
-void mpq_segments_evict_idle(struct mpq_queue *queue);
 
 /* Drops the mappings of reclaimed segments. A mapping stays only if its file is kept for reuse and
  * its generation is at most max_segments below control->oldest_generation. The caller holds

@@ -426,7 +426,6 @@ static bool map_missing(struct mpq_queue *queue, uint64_t generation, uint64_t *
                         struct mpq_error *error, mpq_status *status)
 {
     struct mpq_error local;
-    mpq_segments_evict_idle(queue);
     struct mpq_segment *segment = mpq_segment_map(queue, generation, &local);
     const bool ahead = generation > MPQ_POSITION_GEN(mpq_tail_position(queue->control));
     if (segment != nullptr && ahead &&

@@ -135,7 +135,8 @@ struct mpq_segment *mpq_rebuild_map(struct mpq_rebuild_state *r, uint64_t genera
                                     mpq_status *status, struct mpq_error *error);
 
 /* Returns a borrowed reference to the mapping of a segment, or NULL if the segment cannot be
- * mapped. An error that may be transient is saved for mpq_rebuild_check() to report. */
+ * mapped. The reference is valid only until another segment is mapped. An error that may be
+ * transient is saved for mpq_rebuild_check() to report. */
 struct mpq_segment *mpq_rebuild_borrow(struct mpq_rebuild_state *r, uint64_t generation);
 
 /* Returns the error that is saved in r->map_error, or MPQ_OK if there is none. Call this before

@@ -98,21 +98,27 @@ except MemoryError as error:
     assert "ulimit -v" in run(LIMITED + script, tmp_path / "spool")[0]
 
 
-def test_a_backlog_can_exceed_the_address_space_limit(tmp_path: Path) -> None:
-    script = """
+@pytest.mark.parametrize("reboot", [False, True])
+def test_a_backlog_can_exceed_the_address_space_limit(tmp_path: Path, reboot: bool) -> None:
+    script = f"""
 queue, body = mpqueue.Queue(args[0]), bytes(4 << 20)
 with open("/proc/self/statm") as file:
     used = int(file.read().split()[0]) * resource.getpagesize()
 with limit(resource.RLIMIT_AS, used + (192 << 20)):
     for _ in range(64):
         queue.put(body)
+    if {reboot}:
+        queue.close()
+        os.environ["MPQ_BOOT_ID"] = "after the reboot"
+        queue = mpqueue.Queue(args[0])
+    intact = 0
     with queue.consumer() as consumer:
         for item in consumer.drain():
             with item:
-                assert item.value == body
-    send(len(queue))
+                intact += item.value == body
+    send(intact, len(queue))
 """
-    assert run(LIMITED + script, tmp_path / "spool") == ["0"]
+    assert run(LIMITED + script, tmp_path / "spool") == ["64 0"]
 
 
 def test_attached_process_without_descriptors_loses_nothing(tmp_path: Path) -> None:
