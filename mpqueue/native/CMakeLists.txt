@@ -32,8 +32,9 @@ endif()
 add_library(mpqcore STATIC
   base/array.c base/checksum.c base/descriptor.c base/error.c base/io.c base/linux.c base/mutex.c
   base/names.c
-  shm/config.c shm/control.c shm/dead_process.c shm/file_lock.c shm/handle.c shm/member.c shm/meta.c
-  shm/options.c shm/robust_lock.c shm/semaphore.c shm/sigbus.c shm/sigbus_unwind.c shm/wait.c
+  shm/config.c shm/control.c shm/dead_process.c shm/failed_flush.c shm/file_lock.c shm/handle.c
+  shm/member.c shm/meta.c shm/options.c shm/robust_lock.c shm/semaphore.c shm/sigbus.c
+  shm/sigbus_unwind.c shm/wait.c
   log/disk_usage.c log/flush.c log/flush_timer.c log/frame.c log/generations.c log/mark.c
   log/quarantine.c log/segment.c log/segment_check.c log/segment_delete.c log/segment_epoch.c
   log/meta_snapshot.c log/segment_prepare.c log/sigterm.c
@@ -50,7 +51,7 @@ add_library(mpqcore STATIC
   recovery/count_end.c recovery/count_held.c recovery/shorten_segment.c
   recovery/loss_bounds.c recovery/map_segment.c recovery/rebuild_control.c
   recovery/restore_dedup.c recovery/reuse_control.c recovery/scan_frames.c recovery/segment_sweep.c
-  recovery/intent.c recovery/upgrade.c recovery/version.c recovery/write_files.c
+  recovery/interrupted_rebuild.c recovery/upgrade.c recovery/refuse_newer.c recovery/write_files.c
   queue/admin.c queue/delay_index.c queue/encryption_keys.c queue/open.c queue/settings.c
   queue/count_abandoned.c queue/stats.c)
 set_target_properties(mpqcore PROPERTIES POSITION_INDEPENDENT_CODE ON)

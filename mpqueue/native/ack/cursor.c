@@ -20,6 +20,7 @@
 #include "base/descriptor.h"
 #include "base/error.h"
 #include "shm/control.h"
+#include "shm/failed_flush.h"
 #include "shm/handle.h"
 #include "shm/member.h"
 #include "shm/meta.h"

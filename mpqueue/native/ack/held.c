@@ -27,6 +27,7 @@
 #include "base/array.h"
 #include "base/error.h"
 #include "base/linux.h"
+#include "shm/failed_flush.h"
 #include "shm/meta.h"
 #include "log/flush.h"
 #include "log/mark.h"

@@ -293,7 +293,7 @@ struct mpq_previous_uuid {
 };
 
 /* The intent record. A rebuild saves its counts here before it discards items, so that the next
- * rebuild can finish the work if this one is killed. See recovery/intent.c. */
+ * rebuild can finish the work if this one is killed. See recovery/interrupted_rebuild.c. */
 struct mpq_rebuild_intent {
     uint64_t active; /* 1 while that rebuild is unfinished; otherwise all fields are 0 */
     uint64_t torn_items; /* the number of torn items that the rebuild discards */

@@ -34,6 +34,7 @@
 #include "base/linux.h"
 #include "shm/control.h"
 #include "shm/dead_process.h"
+#include "shm/failed_flush.h"
 #include "shm/handle.h"
 #include "shm/member.h"
 #include "shm/meta.h"

@@ -17,6 +17,7 @@
 
 #include "base/checksum.h"
 #include "shm/control.h"
+#include "shm/failed_flush.h"
 #include "shm/meta.h"
 #include "log/generations.h"
 #include "log/segment.h"

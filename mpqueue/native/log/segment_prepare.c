@@ -25,6 +25,7 @@
 #include "base/names.h"
 #include "shm/control.h"
 #include "shm/dead_process.h"
+#include "shm/failed_flush.h"
 #include "shm/handle.h"
 #include "shm/meta.h"
 #include "shm/sigbus.h"

@@ -24,6 +24,7 @@
 #include "base/error.h"
 #include "base/linux.h"
 #include "shm/control.h"
+#include "shm/failed_flush.h"
 #include "shm/handle.h"
 #include "shm/robust_lock.h"
 #include "shm/member.h"

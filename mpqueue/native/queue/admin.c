@@ -26,7 +26,7 @@
 #include "log/quarantine.h"
 #include "retry/dead_letter.h"
 #include "recovery/rebuild_control.h"
-#include "recovery/version.h"
+#include "recovery/refuse_newer.h"
 #include "queue/open.h"
 
 bool mpq_is_shut_down(const struct mpq_queue *queue)

@@ -138,8 +138,8 @@ void mpq_rebuild_count_end(struct mpq_rebuild_state *r, const struct mpq_meta_sl
     }
     /* An interrupted rebuild may have removed the files or frames that revealed a loss. Before
      * doing so, that rebuild saved the number of accepted items in the intent record (see
-     * intent.c). Compare the saved number with this rebuild's count to find how many items are
-     * missing. */
+     * interrupted_rebuild.c). Compare the saved number with this rebuild's count to find how many
+     * items are missing. */
     if (r->resumed.accepted != 0)
         count = mpq_max64(count, mpq_excess(r->resumed.accepted, mpq_rebuild_items_counted(r)));
     else if (count == 0 && (all_segments_missing(r, meta) ||

@@ -16,8 +16,8 @@
 #include "recovery/rebuild_control.h"
 
 /* Saves a corrupt held item in corrupt/ and durably removes it from the queue. mpq_rebuild_held()
- * then counts it as lost. A rebuild that discards items scans twice (see intent.c), so the item is
- * saved during the first scan and removed during the second. */
+ * then counts it as lost. A rebuild that discards items scans twice (see interrupted_rebuild.c), so
+ * the item is saved during the first scan and removed during the second. */
 static mpq_status discard(struct mpq_rebuild_state *r, struct mpq_segment *segment,
                           const struct mpq_frame_iter *iter, struct mpq_error *error)
 {

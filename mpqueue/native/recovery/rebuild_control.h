@@ -31,7 +31,7 @@ struct mpq_rebuild_state {
     struct mpq_repair_report *report;
     struct mpq_rebuild_intent resumed; /* the intent record of an interrupted rebuild, or zeros */
     /* Set during the second scan, which discards the torn or lost items that the first scan counted
-     * (see intent.c). */
+     * (see interrupted_rebuild.c). */
     bool discarding;
     /* A copy of this structure from before the first scan, or NULL. The second scan restarts from
      * the copy. */
@@ -153,7 +153,7 @@ void mpq_rebuild_pad(struct mpq_rebuild_state *r, struct mpq_segment *segment, u
 /* Saves the segment's bytes [from, to) in corrupt/ and increments r->report->quarantined. A dry run
  * only increments that counter. The function does nothing if an earlier scan has already saved the
  * bytes, which is assumed in two cases:
- * - This is the rebuild's second scan (see intent.c).
+ * - This is the rebuild's second scan (see interrupted_rebuild.c).
  * - This rebuild is not a repair, and it resumes an interrupted rebuild that found torn items. */
 void mpq_rebuild_quarantine(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                             uint64_t to);
@@ -195,7 +195,8 @@ static inline bool mpq_rebuild_is_resolved(const struct mpq_rebuild_state *r, ui
 
 /* Returns true if the scan may modify the segments. The result is always false in a dry run. During
  * the first of a rebuild's two scans, it becomes false as soon as an item to discard is found,
- * because the intent record must be saved before any item is discarded (see intent.c). */
+ * because the intent record must be saved before any item is discarded (see
+ * interrupted_rebuild.c). */
 static inline bool mpq_rebuild_may_write(const struct mpq_rebuild_state *r)
 {
     return !r->options->dry_run && (r->discarding || r->torn + r->lost + r->lost_bytes == 0);

@@ -8,7 +8,7 @@
  * A current control file means that the machine has not rebooted, so no write was lost and the
  * segments need no scan. rebuild_control.c creates a new control file if the old one is not
  * current. It also does so if the queue is poisoned, was restored from a copy, or has an intent
- * record from an interrupted rebuild (see intent.c).
+ * record from an interrupted rebuild (see interrupted_rebuild.c).
  *
  * I1. The result of recovery is durable before any process joins the queue. */
 #include "recovery/reuse_control.h"
@@ -35,7 +35,7 @@
 #include "log/generations.h"
 #include "recovery/rebuild_control.h"
 #include "recovery/segment_sweep.h"
-#include "recovery/version.h"
+#include "recovery/refuse_newer.h"
 
 /* ---- temporary files */
 

@@ -7,7 +7,7 @@
 /* Reuses the control file if all of these conditions hold, and otherwise rebuilds it:
  * - The control file is valid and up to date.
  * - The queue is not poisoned, and its files were not restored from a copy.
- * - No earlier rebuild or repair has left an intent record (see intent.c).
+ * - No earlier rebuild or repair has left an intent record (see interrupted_rebuild.c).
  *
  * The rebuild of a poisoned queue can fail because the disk still cannot be flushed. If the old
  * control file is up to date, it is then reused after all, so that the items can still be read. */

@@ -15,9 +15,9 @@
 
 #include "base/error.h"
 #include "shm/control.h"
+#include "shm/failed_flush.h"
 #include "shm/file_lock.h"
 #include "shm/handle.h"
-#include "shm/wait.h"
 
 /* Older format versions are accepted, because recovery upgrades them (see
  * recovery/rebuild_control.c). */
@@ -182,30 +182,13 @@ mpq_status mpq_meta_write(struct mpq_queue *queue, struct mpq_meta_slot *meta,
     return mpq_fail_errno(error, "%s: cannot write the meta file", queue->path);
 }
 
-/* Records a failed flush in the control file, and wakes the waiters so that they notice it. Returns
- * false if the queue was already poisoned. */
-static bool poison_in_memory(struct mpq_queue *queue, int failed_errno, uint32_t stage)
-{
-    struct mpq_control *control = queue->control;
-    uint32_t none = 0;
-    const uint32_t latch = failed_errno == 0 ? EIO : (uint32_t)failed_errno;
-    if (mpq_load(control->poison_errno) == 0)
-        mpq_store(control->poison_stage, stage);
-    if (!atomic_compare_exchange_strong(&control->poison_errno, &none, latch))
-        return false;
-    mpq_wake_flush_waiters(queue);
-    mpq_wake(queue, &control->space_event, &control->space_waiting);
-    mpq_wake(queue, &control->items_event, &control->items_waiting);
-    return true;
-}
-
 mpq_status mpq_meta_write_or_poison(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                                     struct mpq_error *error)
 {
     if (mpq_meta_write(queue, meta, error) == MPQ_OK)
         return MPQ_OK;
     const int failed = errno;
-    (void)poison_in_memory(queue, failed, MPQ_STAGE_META);
+    (void)mpq_poison_in_memory(queue, failed, MPQ_STAGE_META);
     return mpq_fail_flush(queue, "the meta file", failed, error);
 }
 
@@ -314,7 +297,7 @@ static void set_poison(struct mpq_meta_slot *meta, void *arg)
 
 void mpq_poison(struct mpq_queue *queue, int failed_errno, uint32_t stage)
 {
-    if (!poison_in_memory(queue, failed_errno, stage))
+    if (!mpq_poison_in_memory(queue, failed_errno, stage))
         return;
     /* Also record the failure in the meta file. If that write fails too, recovery is still
      * triggered by poison_errno in the control file or, after a reboot, by the changed boot id. The
@@ -322,48 +305,6 @@ void mpq_poison(struct mpq_queue *queue, int failed_errno, uint32_t stage)
     struct poison poison = {mpq_load(queue->control->poison_errno), stage};
     struct mpq_call call = {queue->io->monotonic_ns(queue->io) + 1000 * MPQ_MS, nullptr, nullptr};
     (void)mpq_meta_update(queue, set_poison, &poison, &call, nullptr);
-}
-
-mpq_status mpq_fail_poisoned(struct mpq_queue *queue, struct mpq_error *error)
-{
-    mpq_status status = mpq_check_control_identity(queue, error);
-    if (status != MPQ_OK)
-        return status;
-    static const char *const stages[] = {"?", "segment", "cursor", "meta", "directory", "keys"};
-    uint32_t stage = mpq_load(queue->control->poison_stage);
-    int failed = (int)mpq_load(queue->control->poison_errno);
-    mpq_fail(
-        error, MPQ_POISONED,
-        "%s: the queue rejects puts because a %s flush failed earlier (%s). Items can still be "
-        "read. Check the disk, close the queue in every process and open it again to run recovery",
-        queue->path, stages[stage <= MPQ_STAGE_KEYS ? stage : 0], strerror(failed));
-    if (error != nullptr)
-        error->os_errno = failed;
-    return MPQ_POISONED;
-}
-
-mpq_status mpq_fail_flush(struct mpq_queue *queue, const char *what, int failed_errno,
-                          struct mpq_error *error)
-{
-    mpq_fail(error, MPQ_FLUSH_FAILED,
-             "%s: flushing %s failed: %s. The outcome of this call is unknown, and the queue now "
-             "rejects puts. Check the disk, close the queue in every process and open it again",
-             queue->path, what, strerror(failed_errno));
-    if (error != nullptr)
-        error->os_errno = failed_errno;
-    return MPQ_FLUSH_FAILED;
-}
-
-mpq_status mpq_fail_acks_unsynced(struct mpq_queue *queue, int failed_errno,
-                                  struct mpq_error *error)
-{
-    mpq_fail(error, MPQ_FLUSH_FAILED,
-             "%s: flushing acks to disk failed: %s. Recently acked items may be delivered again "
-             "after a power cut. Close the queue in every process, then open it again",
-             queue->path, strerror(failed_errno));
-    if (error != nullptr)
-        error->os_errno = failed_errno;
-    return MPQ_FLUSH_FAILED;
 }
 
 /* ---- high-water marks */

@@ -60,18 +60,9 @@ bool mpq_meta_exists(struct mpq_queue *queue);
 mpq_status mpq_meta_create(struct mpq_queue *queue, const struct mpq_options *options,
                            struct mpq_error *error);
 
-/* Records a failed flush, so that puts fail in every process until recovery has run. */
+/* Records a failed flush in the control file and in the meta file, so that puts fail in every
+ * process until recovery has run. */
 void mpq_poison(struct mpq_queue *queue, int failed_errno, uint32_t stage);
-mpq_status mpq_fail_poisoned(struct mpq_queue *queue, struct mpq_error *error);
-
-/* Fills in *error and returns MPQ_FLUSH_FAILED, after a failed flush has poisoned the queue. `what`
- * names the flushed data in the message, for example "the meta file". */
-mpq_status mpq_fail_flush(struct mpq_queue *queue, const char *what, int failed_errno,
-                          struct mpq_error *error);
-
-/* Fills in *error to report that flushing acks to disk failed, and returns MPQ_FLUSH_FAILED. */
-mpq_status mpq_fail_acks_unsynced(struct mpq_queue *queue, int failed_errno,
-                                  struct mpq_error *error);
 
 /* Durably raises the meta file's upper bounds on sequence numbers (seq_high_water) and segment
  * generations (generation_high_water) to at least the given values. Callers raise them in large

@@ -1,6 +1,6 @@
-/* version.h - Refuse files that have a newer format version. */
-#ifndef MPQ_RECOVERY_VERSION_H
-#define MPQ_RECOVERY_VERSION_H
+/* refuse_newer.h - Refuse files that have a newer format version. */
+#ifndef MPQ_RECOVERY_REFUSE_NEWER_H
+#define MPQ_RECOVERY_REFUSE_NEWER_H
 
 #include "include/mpq.h"
 #include "log/generations.h"

@@ -1,4 +1,4 @@
-/* version.c - Refuse to open a queue if any of its files has a newer format version.
+/* refuse_newer.c - Refuse to open a queue if any of its files has a newer format version.
  *
  * The version of meta is checked whenever meta is read. The other files are checked here, before
  * recovery, which would otherwise treat a file that it cannot parse as corrupt and replace it.
@@ -6,7 +6,7 @@
  * I1. The check modifies nothing.
  * I2. A flipped bit is not mistaken for a newer version. A version number is trusted only if the
  *     checksum that covers it is valid, or if both copies of the header contain the same number. */
-#include "recovery/version.h"
+#include "recovery/refuse_newer.h"
 
 #include <errno.h>
 #include <fcntl.h>

@@ -1,4 +1,4 @@
-/* intent.c - Keep an interrupted rebuild from hiding the items that it has discarded.
+/* interrupted_rebuild.c - Keep an interrupted rebuild from hiding the items that it has discarded.
  *
  * A rebuild discards items while it scans the segments, but adds them to the totals in the cursor
  * file only at the end. The intent record in the meta file covers the time in between.
