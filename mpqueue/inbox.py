@@ -212,6 +212,7 @@ class Inbox:
 
     Args:
         connection: A sqlite3 or synchronous psycopg 3 connection that is not in a transaction.
+            With Django, pass `django.db.connection` or an element of `django.db.connections`.
         consumer: The consumer that reserves the items.
         table: The inbox table, which is created if necessary. A second table, whose name has the
             suffix `_commit_counters`, is used to detect a rollback of the database. If the inbox
@@ -229,7 +230,7 @@ class Inbox:
             how to continue. A rollback is not detected if the queue is a `StoreQueue`.
         WeakDurability: The database's commits are not durable.
         TransactionError: The table must be created, but a transaction is open.
-        TypeError: The connection type is not supported.
+        TypeError: The type of `connection` or `consumer` is not supported.
         ValueError: `table` or `keep` is invalid.
 
     Example:
@@ -258,8 +259,12 @@ class Inbox:
     ) -> None:
         if not keep > 0:
             raise ValueError(f"keep must be greater than 0 seconds, not {keep}")
+        if not hasattr(consumer, "_owns"):
+            raise TypeError(
+                f"consumer must be a synchronous consumer, not {type(consumer).__name__}; for an "
+                "AsyncConsumer, pass its `consumer` attribute"
+            )
         self._database = adapters.wrap(connection)
-        self._connection_id = id(connection)
         self._consumer = consumer
         self._keep = as_seconds(keep)
         self._acks_since_expiry = math.inf
@@ -478,8 +483,8 @@ class Inbox:
             else self._database.transaction(complete, keep_isolation=True)
         )
         with contextlib.ExitStack() as undo, transaction:
-            undo.callback(_in_block.discard, self._connection_id)
-            _in_block.add(self._connection_id)
+            _in_block.add(connection_id := id(self._database.connection))
+            undo.callback(_in_block.discard, connection_id)
             # If `_ack_refused` is already set, an outer inbox's block set it and will clear it.
             for item in (each for each in batch if not each._ack_refused):
                 undo.callback(setattr, item, "_ack_refused", False)
@@ -576,9 +581,6 @@ class Inbox:
             )
         item._outputs = used | {row}
 
-    def _delete_row(self, item: Item[Any]) -> None:
-        self._database.run(f"DELETE FROM {self._table} WHERE queue = ? AND id = ?", self._key(item))
-
     def _read_row(self, item: Item[Any]) -> int:
         sql = f"SELECT seq FROM {self._table} WHERE queue = ? AND id = ?"
         return next((int(seq) for (seq,) in self._database.read(sql, self._key(item))), 0)
@@ -593,7 +595,7 @@ class Inbox:
         # Dead-lettering acks the item. Make that ack durable before deleting the inbox row, because
         # a redelivery without the row would repeat the effect.
         self._consumer.queue.flush()
-        self._delete_row(item)
+        self._database.run(f"DELETE FROM {self._table} WHERE queue = ? AND id = ?", self._key(item))
         log.warn(
             "item %s was dead-lettered because %s; check its effect, then redrive or drop it",
             item.id,

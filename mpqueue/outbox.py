@@ -75,6 +75,7 @@ class Outbox:
 
     Args:
         connection: A sqlite3 or synchronous psycopg 3 connection that is not in a transaction.
+            With Django, pass `django.db.connection` or an element of `django.db.connections`.
         table: The outbox table, which is created if necessary.
         allow_weak: Accept database settings under which a power cut can undo a commit whose
             items have already been relayed.
@@ -96,7 +97,6 @@ class Outbox:
         self, connection: Connection, *, table: str = _TABLE, allow_weak: bool = False
     ) -> None:
         self._database = adapters.wrap(connection)
-        self._connection_id = id(connection)
         self._name = table
         self._database.table(table)
         _database.require_durable(self._database, allow_weak)
@@ -140,7 +140,8 @@ class Outbox:
             f"INSERT INTO {self._table} (body, headers) VALUES (?, ?)",
             [_native.body_of(body), text],
         )
-        uncommitted.record_row(self._connection_id, self._database.track_insert(self._table))
+        is_uncommitted = self._database.track_insert(self._table)
+        uncommitted.record_row(id(self._database.connection), is_uncommitted)
 
     def watch(self, table: str) -> None:
         """Install triggers that add an item whenever any program changes a row of a table.
@@ -331,7 +332,7 @@ class Relay:
                 f"{queue.path}: cannot relay plaintext rows into an encrypted queue; use an "
                 "unencrypted queue"
             )
-        self._database = adapters.wrap(connection)
+        self._database = adapters.wrap_driver(connection)  # The relay's lock belongs to a session.
         self._queue = queue
         self._validate = registry.validator(queue.options.codec)
         self._batch = batch

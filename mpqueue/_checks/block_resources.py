@@ -147,7 +147,8 @@ def before_commit(frame: FrameType, exempt: Container[int]) -> Callable[[], None
         return lambda: None
     values = late_commit.unshared(_possible_databases(frame, block))
     find_at_end = _finder(frame, _possible_connections(frame, block))
-    check = late_commit.commit_check(values, exempt, find_at_end=find_at_end)
+    enclosing = late_commit.open_in_django() + _entered_before_item(frame, block)
+    check = late_commit.commit_check(values, exempt, find_at_end=find_at_end, always=enclosing)
     files = _possible_files(frame, block) if block.files is None else block.files
     block.files = files
 

@@ -48,7 +48,8 @@ _ASYNC_SQLALCHEMY = "sqlalchemy.ext.asyncio.AsyncSession", "sqlalchemy.ext.async
 _CURSORS = "sqlite3.Cursor", "psycopg.Cursor", "psycopg.AsyncCursor", "psycopg2.extensions.cursor"
 _ASYNC = *_AIOSQLITE, "psycopg.AsyncConnection", *_ASYNC_SQLALCHEMY
 _PEEWEE = "peewee.Database", "peewee.DatabaseProxy"
-_DATABASES = _SQLITE + _POSTGRES + _ASYNC + _ENGINE_CONNECTION + _SESSION + _PEEWEE
+_COPY = "psycopg.Copy", "psycopg.AsyncCopy"
+_DATABASES = _SQLITE + _POSTGRES + _ASYNC + _ENGINE_CONNECTION + _SESSION + _PEEWEE + _COPY
 
 
 def connections_in(node: ast.AST) -> list[ast.AST]:
@@ -229,18 +230,9 @@ def commit_check(
         found = ((reference(), changes) for reference, (_, changes) in watched)
         if in_loop and not is_only_task():
             found = ((each, changes) for each, changes in found if id(each) in required_ids)
-        if any(_keeps_writes(each, changes, exempt, run_tasks) for each, changes in found):
-            raise UnsettledItem(
-                "the work on the item ended while a database transaction had uncommitted writes, "
-                "so an ack could lose the work. Nothing was acked. Commit first: use "
-                "`with item, db:`, or commit before the job returns or task_done() is called. To "
-                "commit several items together, call ack_many() or task_done() after the commit. "
-                "The cause can also be an earlier attempt that failed, or a write that changed "
-                "nothing but still holds a lock. In those cases, call rollback(). In SQLite's "
-                "autocommit mode, close any blob or unfinished cursor, for example after INSERT "
-                "with RETURNING. If the writes may be lost, as in a cache, call item.ack() at the "
-                "end of the block"
-            )
+        for each, changes in found:
+            if _keeps_writes(each, changes, exempt, run_tasks):
+                raise _refusal(each, in_inbox=bool(exempt))
         forget()
 
     # If the work calls ack() itself, check() never runs, and the work may leave uncommitted writes
@@ -250,6 +242,26 @@ def commit_check(
     if may_ack:
         forget()
     return check if databases or find_at_end else None
+
+
+def _refusal(database: object, in_inbox: bool) -> UnsettledItem:
+    """Return the error for uncommitted writes, with the remedies that apply to `database`."""
+    if in_inbox:
+        remedy = "Write through the inbox's own connection, or commit the other one in the block"
+    elif _is_instance(database, _COPY):
+        remedy = "Finish the COPY and commit it, and then call ack_many() for its items"
+    else:
+        remedy = (
+            "Commit first, as `with item, db:` does, and call rollback() after a failed attempt. "
+            "To commit several items together, call ack_many() or task_done() after the commit. "
+            "If the writes may be lost, as in a cache, call item.ack() in the block"
+        )
+    if _is_instance(database, _SQLITE + _AIOSQLITE):
+        remedy += ". An open blob or an unfetched RETURNING row also prevents SQLite's commit"
+    return UnsettledItem(
+        "the work on the item ended while a database transaction had uncommitted writes, so an ack "
+        f"could lose the work. Nothing was acked. {remedy}"
+    )
 
 
 def _keeps_writes(
@@ -431,6 +443,8 @@ def _has_writes(database: Any, earlier_changes: int | None, exempt: Container[in
     """
     if id(database) in exempt:
         return False
+    if _is_instance(database, _COPY):
+        return postgres_state.is_copying_in(database)
     if _is_instance(database, _SESSION):
         if has_unflushed_changes(database):
             return True

@@ -7,7 +7,8 @@ from typing import Any
 from mpqueue._checks.call_stack import has_other_loop
 from mpqueue._util import linux
 
-_IDLE, _IN_TRANSACTION = 0, 2  # These are PQTRANS_IDLE and PQTRANS_INTRANS in libpq.
+_IDLE, _ACTIVE, _IN_TRANSACTION = range(3)  # These are values of libpq's PGTransactionStatusType.
+_COPY_IN = 4  # This is PGRES_COPY_IN in libpq.
 # This query returns the current transaction's ID if the transaction has changed a table that is not
 # temporary. Having an ID does not prove such a change, because a transaction also gets one for row
 # locks, sequences, temporary tables and writes that were rolled back to a savepoint. The query
@@ -28,6 +29,12 @@ _tunneled: dict[tuple[bytes, bytes], bool] = {}  # The results of _is_tunneled()
 def in_transaction(connection: Any) -> bool:
     """Return whether a connection is in a transaction in which a query can be sent now."""
     return _status(connection) == _IN_TRANSACTION
+
+
+def is_copying_in(copy: Any) -> bool:
+    """Return whether a psycopg `Copy` object is sending rows to the server."""
+    status = getattr(copy.cursor.pgresult, "status", None)
+    return status == _COPY_IN and _status(copy.connection) == _ACTIVE
 
 
 def has_psycopg2_writes(connection: Any) -> bool:

@@ -2,14 +2,23 @@
 
 import sqlite3
 import sys
+from typing import cast
 
 from mpqueue._sinks.sql.database import Connection, Database
+from mpqueue._sinks.sql.django_connection import DjangoConnection, alias_of
 from mpqueue._sinks.sql.postgres import Postgres
 from mpqueue._sinks.sql.sqlite import Sqlite
 
 
 def wrap(connection: Connection) -> Database:
     """Return the adapter for a connection. Raise TypeError if its type is not supported."""
+    if (alias := alias_of(connection)) is None:
+        return wrap_driver(connection)
+    return cast(Database, DjangoConnection(alias, wrap_driver))
+
+
+def wrap_driver(connection: Connection) -> Database:
+    """Like `wrap()`, but accept only a driver connection, and never switch to another one."""
     if isinstance(connection, sqlite3.Connection):
         return Sqlite(connection)
     psycopg = sys.modules.get("psycopg")

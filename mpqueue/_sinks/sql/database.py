@@ -1,7 +1,8 @@
 """The interface through which the inbox and the outbox use a database connection.
 
 An adapter begins and ends transactions on the user's connection in any autocommit mode. It never
-closes the connection or changes its behavior. The adapters are in `sqlite` and `postgres`.
+closes the connection or changes its behavior. The adapters are in `sqlite`, `postgres` and
+`django_connection`.
 
 I1  `transaction()` commits only the transaction that it began. It verifies this with a savepoint,
     which a commit or rollback inside the block would remove.
@@ -25,7 +26,10 @@ from mpqueue.exceptions import MpqueueError
 if TYPE_CHECKING:
     import psycopg
 
-    Connection = sqlite3.Connection | psycopg.Connection[Any]
+    class _DjangoConnection(Protocol):
+        def ensure_connection(self) -> None: ...
+
+    Connection = sqlite3.Connection | psycopg.Connection[Any] | _DjangoConnection
 else:
     Connection = Any  # psycopg may not be installed, so its types cannot be named at run time.
 
@@ -63,6 +67,8 @@ class DatabaseRolledBack(MpqueueError):
 class Database(Protocol):
     """A database connection. SQL statements use `?` as the parameter placeholder."""
 
+    connection: Any
+    """The driver connection on which the next statement will run."""
     kind: str
     """Either "sqlite" or "postgres"."""
     lock_wait_ms: int
@@ -226,6 +232,20 @@ def is_locked(error: Exception) -> bool:
     busy = getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_BUSY
     # 55P03 is PostgreSQL's error code lock_not_available.
     return busy or getattr(error, "sqlstate", None) == "55P03"
+
+
+@contextlib.contextmanager
+def explaining_role_change() -> Iterator[None]:
+    """Add the remedy to a permission error in mpqueue's statements after an application's block."""
+    try:
+        yield
+    except Exception as error:
+        if getattr(error, "sqlstate", None) == "42501":  # PostgreSQL's insufficient_privilege
+            error.add_note(
+                "mpqueue updates its table after the block. If the block runs SET LOCAL ROLE, end "
+                "it with SET LOCAL ROLE NONE, or grant that role access to the table."
+            )
+        raise
 
 
 def ended_inside() -> TransactionError:

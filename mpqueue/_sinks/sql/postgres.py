@@ -16,6 +16,7 @@ from mpqueue._sinks.sql.database import (
     TransactionError,
     WeakDurability,
     ended_inside,
+    explaining_role_change,
     index_name,
     no_transaction,
     quoted,
@@ -42,7 +43,7 @@ class Postgres:
     def __init__(self, connection: psycopg.Connection[Any]) -> None:
         import psycopg
 
-        self._connection = connection
+        self.connection = connection
         self._psycopg = psycopg
         self._pooled = False
         # True while relay_step() has a transaction open. transaction() then uses and commits that
@@ -51,18 +52,18 @@ class Postgres:
 
     def require_idle(self) -> None:
         """Implement `Database.require_idle`."""
-        info, status = self._connection.info, self._psycopg.pq
+        info, status = self.connection.info, self._psycopg.pq
         if info.pipeline_status != status.PipelineStatus.OFF:
             raise TransactionError("the connection is in pipeline mode; exit the pipeline first")
         # Do not raise for a lost connection. Its next statement raises a more accurate error.
-        if info.transaction_status != status.TransactionStatus.IDLE and not self._connection.closed:
+        if info.transaction_status != status.TransactionStatus.IDLE and not self.connection.closed:
             raise TransactionError(
                 "the connection is already in a transaction (without autocommit, even a SELECT "
                 "begins one); commit it or roll it back first"
             )
 
     def _cursor(self) -> psycopg.Cursor[tuple[Any, ...]]:
-        return self._psycopg.Cursor(self._connection, row_factory=self._psycopg.rows.tuple_row)
+        return self._psycopg.Cursor(self.connection, row_factory=self._psycopg.rows.tuple_row)
 
     def _limit_lock_waits(self) -> None:
         """Apply `lock_wait_ms` to the current transaction, unless its limit is already shorter."""
@@ -75,11 +76,11 @@ class Postgres:
     def _begin(self, keep_isolation: bool = False) -> None:
         """Begin a transaction at READ COMMITTED, or at the level that the application chose."""
         # Without autocommit, psycopg itself sends BEGIN before the first statement.
-        autocommit = self._connection.autocommit
+        autocommit = self.connection.autocommit
         if not keep_isolation:
             command = "BEGIN" if autocommit else "SET TRANSACTION"
             self.run(f"{command} ISOLATION LEVEL READ COMMITTED")
-        elif autocommit and (level := self._connection.isolation_level):
+        elif autocommit and (level := self.connection.isolation_level):
             self.run(f"BEGIN ISOLATION LEVEL {level.name.replace('_', ' ')}")
         elif autocommit:
             self.run("BEGIN")
@@ -98,11 +99,12 @@ class Postgres:
             self.run(f"SAVEPOINT {SAVEPOINT}")
             yield
             self.end_savepoint(f"RELEASE SAVEPOINT {SAVEPOINT}")
-            before_commit()
-            self._connection.commit()
+            with explaining_role_change():
+                before_commit()
+            self.connection.commit()
         except BaseException:
             with contextlib.suppress(self._psycopg.Error):
-                self._connection.rollback()
+                self.connection.rollback()
             raise
 
     def end_savepoint(self, sql: str) -> None:
@@ -119,7 +121,7 @@ class Postgres:
     def require_transaction(self) -> None:
         """Implement `Database.require_transaction`."""
         idle = self._psycopg.pq.TransactionStatus.IDLE
-        if self._connection.autocommit and self._connection.info.transaction_status == idle:
+        if self.connection.autocommit and self.connection.info.transaction_status == idle:
             raise no_transaction()
 
     def track_insert(self, table: str) -> Callable[[], bool]:
@@ -131,26 +133,26 @@ class Postgres:
         default for new transactions. It reverts when the transaction ends, and PostgreSQL 14 and
         later report that change to the client without being asked.
         """
-        with self._connection.lock:
-            untagged = self._connection.info.parameter_status(_TAG_SETTING) == "off"
-            pipelined = bool(self._connection.info.pipeline_status)
+        with self.connection.lock:
+            untagged = self.connection.info.parameter_status(_TAG_SETTING) == "off"
+            pipelined = bool(self.connection.info.pipeline_status)
         status = self._psycopg.pq.TransactionStatus
         if untagged:
-            _tagged[self._connection] = object()
+            _tagged[self.connection] = object()
             if pipelined:
                 # In pipeline mode, the transaction status is unknown while results are pending, so
                 # wait for them by fetching the result of a trivial query.
                 self._cursor().execute("SELECT 1", prepare=False).fetchall()
-            explicit = self._connection.info.transaction_status == status.INTRANS
+            explicit = self.connection.info.transaction_status == status.INTRANS
             self.run(f"SET LOCAL {_TAG_SETTING} = on")
             # In pipeline mode, the server reports the setting only after a Sync message, which
             # opening a nested pipeline sends. Do this only if the transaction began with an
             # explicit BEGIN. A Sync would commit an implicit transaction, so leave such a
             # transaction untracked.
             if pipelined and explicit:
-                with self._connection.pipeline():
+                with self.connection.pipeline():
                     pass
-        reference, transaction = weakref.ref(self._connection), _tagged.get(self._connection)
+        reference, transaction = weakref.ref(self.connection), _tagged.get(self.connection)
 
         def is_open() -> bool:
             connection = reference()
@@ -176,7 +178,7 @@ class Postgres:
         """Implement `Database.run_many`."""
         # Use ClientCursor, because the default cursor's executemany() creates a prepared statement.
         # That fails behind a connection pooler, which may run later statements in another session.
-        with self._psycopg.ClientCursor(self._connection) as cursor:
+        with self._psycopg.ClientCursor(self.connection) as cursor:
             cursor.executemany(_formatted(sql), arguments)
 
     def read(self, sql: str, arguments: Sequence[object] = ()) -> list[tuple[Any, ...]]:
@@ -191,7 +193,7 @@ class Postgres:
         return self._read(sql, arguments, begin=bool(self.lock_wait_ms))
 
     def _read(self, sql: str, arguments: Sequence[object], *, begin: bool) -> list[tuple[Any, ...]]:
-        connection = self._connection
+        connection = self.connection
         idle = connection.info.transaction_status == self._psycopg.pq.TransactionStatus.IDLE
         try:
             # Do not begin a transaction in pipeline mode. The connection can then appear idle while
@@ -258,7 +260,7 @@ class Postgres:
         # Detect a connection pooler. The backend process ID that a pooler reports to a new client
         # differs from the real one, which pg_backend_pid() returns.
         pid = self.read("SELECT pg_backend_pid()")[0][0]
-        self._pooled = pid != self._connection.info.backend_pid
+        self._pooled = pid != self.connection.info.backend_pid
         name = [self.table(table)]
         if self._pooled:
             free = self.read(f"SELECT pg_try_advisory_xact_lock{_RELAY_LOCK}", name)[0][0]
@@ -292,7 +294,7 @@ class Postgres:
         finally:
             self._in_step = False
             with contextlib.suppress(self._psycopg.Error):
-                self._connection.rollback()
+                self.connection.rollback()
 
     def settings(self) -> tuple[dict[str, str], str]:
         """Implement `Database.settings`."""
@@ -308,7 +310,7 @@ class Postgres:
 
     def address(self) -> str:
         """Return "user@host:port/database". A pooler may route each user to a different server."""
-        info = self._connection.info
+        info = self.connection.info
         return f"{info.user}@{info.host}:{info.port}/{info.dbname}"
 
 

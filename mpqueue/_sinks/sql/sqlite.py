@@ -90,7 +90,7 @@ class Sqlite:
     _relay_lock: descriptors.Descriptor | None = None
 
     def __init__(self, connection: sqlite3.Connection) -> None:
-        self._connection = connection
+        self.connection = connection
         self._inside = False
         self._opened: tuple[str, os.stat_result] | None = None
         with contextlib.suppress(OSError):  # An in-memory database has no file.
@@ -120,30 +120,34 @@ class Sqlite:
     @property
     def _always_open(self) -> bool:
         """Whether sqlite3 begins a transaction after each commit (autocommit=False)."""
-        return self._connection.autocommit is False
+        return self.connection.autocommit is False
 
     def _begin(self) -> None:
         """Begin a transaction and take SQLite's write lock, after any threads already waiting."""
-        path = self._opened[0] if self._opened else ""
         try:
-            if self._always_open and self._connection.in_transaction:
+            if self._always_open and self.connection.in_transaction:
                 # With autocommit=False, a transaction is always open. It has not written anything,
                 # so end it.
                 self.run("COMMIT")
-            statement = "BEGIN IMMEDIATE"
             if self._attachments() if self._relay_lock else self._unsafe_attachments():
                 # BEGIN IMMEDIATE would also lock the attached databases. A relay would then wait
                 # for databases that it does not use. Also, require_atomic() treats a locked
-                # database as one that the transaction has written. Use a pragma that locks only the
-                # main database and changes no data.
+                # database as one that the transaction has written.
                 self.run("BEGIN")
-                statement = "PRAGMA main.incremental_vacuum(1)"
-            sqlite_locks.retry(
-                self._connection, lambda: self.run(statement), self.lock_wait_ms, path
-            )
+                self.lock_for_writing()
+            else:
+                self._lock_with("BEGIN IMMEDIATE")
         finally:
-            if self._always_open and not self._connection.in_transaction:
+            if self._always_open and not self.connection.in_transaction:
                 self.run("BEGIN")
+
+    def lock_for_writing(self) -> None:
+        """Take the write lock of the main database in a transaction that has not read anything."""
+        self._lock_with("PRAGMA main.incremental_vacuum(1)")  # This pragma changes no data.
+
+    def _lock_with(self, statement: str) -> None:
+        path = self._opened[0] if self._opened else ""
+        sqlite_locks.retry(self.connection, partial(self.run, statement), self.lock_wait_ms, path)
 
     @contextlib.contextmanager
     def transaction(
@@ -159,16 +163,16 @@ class Sqlite:
             self.end_savepoint(f"RELEASE {SAVEPOINT}")
             before_commit()
             self._require_same_file()
-            commit = self._connection.commit if self._always_open else lambda: self.run("COMMIT")
+            commit = self.connection.commit if self._always_open else lambda: self.run("COMMIT")
             # With a rollback journal, a commit blocks new readers and waits for the current ones to
             # finish. Let the commit wait longer than other statements. Each timeout would let new
             # readers start, so short attempts might never succeed.
-            sqlite_locks.retry(self._connection, commit, 5 * self.lock_wait_ms)
+            sqlite_locks.retry(self.connection, commit, 5 * self.lock_wait_ms)
         except BaseException:
             with contextlib.suppress(sqlite3.Error):
                 if self._always_open:
-                    self._connection.rollback()
-                elif self._connection.in_transaction:
+                    self.connection.rollback()
+                elif self.connection.in_transaction:
                     self.run("ROLLBACK")
             raise
         finally:
@@ -201,7 +205,7 @@ class Sqlite:
 
     def require_atomic(self) -> None:
         """Implement `Database.require_atomic`."""
-        is_locked_here = partial(sqlite_locks.has_write_lock, self._connection)
+        is_locked_here = partial(sqlite_locks.has_write_lock, self.connection)
         for name in filter(is_locked_here, self._unsafe_attachments()):
             raise WeakDurability(
                 f"the transaction has locked the attached database {name!r} for writing, and "
@@ -215,7 +219,7 @@ class Sqlite:
     def require_idle(self) -> None:
         """Implement `Database.require_idle`."""
         self._require_same_file()
-        if has_written(self._connection) if self._always_open else self._connection.in_transaction:
+        if has_written(self.connection) if self._always_open else self.connection.in_transaction:
             raise TransactionError(
                 "the connection is already in a transaction; commit it or roll it back first"
             )
@@ -223,7 +227,7 @@ class Sqlite:
     def require_transaction(self) -> None:
         """Implement `Database.require_transaction`."""
         self._require_same_file()
-        connection = self._connection
+        connection = self.connection
         begins = connection.isolation_level is not None and connection.autocommit is not True
         if not (connection.in_transaction or begins or self._always_open):
             raise no_transaction()
@@ -235,8 +239,8 @@ class Sqlite:
         row.
         """
         query = f"SELECT id, hex(key) FROM {table} WHERE id = last_insert_rowid()"
-        rows = sqlite3.Cursor(self._connection).execute(query).fetchall()
-        reference, opened = sqlite_locks.weak_reference(self._connection), self._opened
+        rows = sqlite3.Cursor(self.connection).execute(query).fetchall()
+        reference, opened = sqlite_locks.weak_reference(self.connection), self._opened
         return lambda: bool(
             rows
             and opened
@@ -246,12 +250,12 @@ class Sqlite:
 
     def run(self, sql: str, arguments: Sequence[object] = ()) -> int:
         """Implement `Database.run`."""
-        with contextlib.closing(sqlite3.Cursor(self._connection)) as cursor:
+        with contextlib.closing(sqlite3.Cursor(self.connection)) as cursor:
             return cursor.execute(sql, arguments).rowcount
 
     def run_many(self, sql: str, arguments: Iterable[Sequence[object]]) -> None:
         """Implement `Database.run_many`."""
-        with contextlib.closing(sqlite3.Cursor(self._connection)) as cursor:
+        with contextlib.closing(sqlite3.Cursor(self.connection)) as cursor:
             cursor.executemany(sql, arguments)
 
     def read(self, sql: str, arguments: Sequence[object] = ()) -> list[tuple[Any, ...]]:
@@ -259,15 +263,15 @@ class Sqlite:
         try:
             return self._query(sql, arguments)
         finally:
-            if self._always_open and not self._inside and not has_written(self._connection):
+            if self._always_open and not self._inside and not has_written(self.connection):
                 # End the read transaction, so that the next query sees newer commits.
-                self._connection.commit()
+                self.connection.commit()
 
     def _query(self, sql: str, arguments: Sequence[object] = ()) -> list[tuple[Any, ...]]:
         """Return the rows of a query, without ending the application's transaction."""
-        with contextlib.closing(sqlite3.Cursor(self._connection)) as cursor:
+        with contextlib.closing(sqlite3.Cursor(self.connection)) as cursor:
             return sqlite_locks.retry(
-                self._connection, lambda: _fetch_all(cursor, sql, arguments), self.lock_wait_ms
+                self.connection, lambda: _fetch_all(cursor, sql, arguments), self.lock_wait_ms
             )
 
     def table(self, name: str, max_length: int = OWN_NAME_MAX) -> str:

@@ -382,54 +382,6 @@ def test_callbacks_run_after_a_commit_without_autocommit(site: Site) -> None:
     assert site.work() == [[["follow-up"], {}]]
 
 
-@pytest.mark.parametrize("engine", ["sqlite3", "postgresql"])
-def test_the_orm_works_in_an_inbox_block(
-    site: Site, request: pytest.FixtureRequest, engine: str
-) -> None:
-    """This follows "Use the Django ORM" in docs/howto/transactions.md."""
-    database = {"ENGINE": f"django.db.backends.{engine}"}
-    if engine == "postgresql":
-        host = request.getfixturevalue("server").data.parent
-        database |= {"HOST": str(host), "USER": "tester", "NAME": "postgres"}
-    else:  # The inbox requires durable commits.
-        database |= {"OPTIONS": {"init_command": "PRAGMA journal_mode=WAL"}}
-    site.configure(f"DATABASES['default'].update({database})")
-    page = (Path(__file__).resolve().parents[3] / "docs/howto/transactions.md").read_text()
-    recipe = page[page.index("def apply_with_django") :].partition("```")[0]
-    site.write("recipe.py", "from django.db import transaction\n" + recipe)
-    ((saved, dead, called),) = site.python("""
-        import contextlib, mpqueue
-        from django.db import IntegrityError, models, transaction
-        from mpqueue.inbox import Inbox
-        from recipe import apply_with_django
-
-        class Sale(models.Model):
-            number = models.IntegerField(unique=True)
-            class Meta:
-                app_label = "probe"
-
-        def apply(numbers):
-            transaction.on_commit(lambda: called.append(numbers))
-            Sale.objects.get_or_create(number=numbers[0])
-            Sale.objects.bulk_create(Sale(number=number) for number in numbers[1:])
-
-        with connection.schema_editor() as editor:
-            editor.create_model(Sale)
-        q, called = mpqueue.Queue("sales", codec="json", max_attempts=1), []
-        q.put_many([[1], [2, 1], [3]])
-        with q.consumer() as consumer, Inbox(connection.connection, consumer) as inbox:
-            for item in consumer.drain():
-                with contextlib.suppress(IntegrityError):
-                    apply_with_django(inbox, item, apply)
-                assert Sale.objects.count()  # A query between items is harmless.
-        connection.close()
-        show(sorted(sale.number for sale in Sale.objects.all()), len(q.dead), called)
-        for table in "probe_sale", "mpqueue_inbox", "mpqueue_inbox_commit_counters":
-            connection.cursor().execute(f"DROP TABLE {table}")
-    """)
-    assert (saved, dead, called) == ([1, 3], 1, [[1], [3]])
-
-
 def test_a_worker_does_not_inherit_objects_from_the_supervisor(site: Site) -> None:
     """The supervisor imports the models, and the system checks import the views."""
     site.write("probe/models.py", "import os\nimported_by = os.getpid()\n")

@@ -566,6 +566,8 @@ def test_invalid_arguments_are_rejected(sqlite: Backend, q: mpqueue.Queue) -> No
             Inbox(connection, c, keep=0)
         with pytest.raises(TypeError, match=r"must be a sqlite3\.Connection"):
             Inbox("database", c)  # type: ignore[arg-type]
+        with pytest.raises(TypeError, match="must be a synchronous consumer, not Queue"):
+            Inbox(connection, q)  # type: ignore[arg-type]
     assert sqlite.admin.execute("SELECT name FROM sqlite_master").fetchall() == [("effects",)]
 
 

@@ -128,3 +128,17 @@ def test_a_counter_that_cannot_be_updated_is_disabled(
             with inbox.once(item) as fresh:
                 assert fresh
     assert "the database ignored an update" in caplog.text
+
+
+def test_the_error_after_a_role_change_gives_a_remedy_that_works(
+    postgres: Backend, open_queue: OpenQueue
+) -> None:
+    (q := open_queue()).put(b"1")
+    with q.consumer() as c, Inbox(connection := postgres.connect(), c) as inbox:
+        refused = pytest.raises(connection.ProgrammingError, match="SET LOCAL ROLE NONE")
+        with refused, inbox.once(c.reserve()):
+            connection.execute("SET LOCAL ROLE pg_monitor")
+        with inbox.once(c.reserve()):
+            connection.execute("SET LOCAL ROLE pg_monitor")
+            connection.execute("SET LOCAL ROLE NONE")
+    assert len(q) == 0

@@ -17,6 +17,7 @@ from conftest import OpenQueue, RunPython
 from databases import Backend
 from mpqueue._checks import late_commit, postgres_state
 from mpqueue._util import sqlite_locks
+from mpqueue.inbox import Inbox
 from mpqueue.otel import Traced
 from mpqueue.stores import MemoryStore, StoreQueue
 
@@ -409,6 +410,49 @@ def test_an_item_is_not_acked_if_its_transaction_was_disconnected(
     with q.consumer() as consumer, pytest.raises(db.OperationalError):
         consume(consumer.reserve())
     assert len(q) == 1
+
+
+@pytest.mark.parametrize("is_enclosing", [False, True])
+def test_an_inbox_refuses_writes_to_an_enclosing_transaction_even_if_threads_are_running(
+    postgres: Backend, open_queue: OpenQueue, is_enclosing: bool
+) -> None:
+    """A connection pool starts threads, and can return a connection other than the inbox's."""
+    (q := open_queue()).put(b"1")
+    db = postgres.connect()
+    with q.consumer() as consumer, ThreadPoolExecutor() as threads:
+        inbox = threads.submit(Inbox, postgres.connect(), consumer).result()
+        item = consumer.reserve()
+        if is_enclosing:
+            refused = pytest.raises(mpqueue.UnsettledItem, match="the inbox's own connection")
+            with refused, db.transaction(), inbox.once(item):
+                db.execute(INSERT)
+        else:
+            with inbox.once(item), db.transaction():
+                db.execute(INSERT)
+    assert (postgres.effects(), len(q)) == (([], 1) if is_enclosing else ([1], 0))
+
+
+@pytest.mark.parametrize("order", ["copy first", "item first", "copy out"])
+def test_an_item_is_not_acked_while_its_rows_are_in_an_open_copy(
+    postgres: Backend, open_queue: OpenQueue, order: str
+) -> None:
+    (q := open_queue()).put_many([b"1", b"2"])
+    cursor, statement = (db := postgres.connect()).cursor(), "COPY effects FROM STDIN"
+    with q.consumer() as consumer, contextlib.suppress(mpqueue.UnsettledItem):
+        for item in consumer.drain():
+            if order == "copy first":
+                with db.transaction(), cursor.copy(statement) as copy, item:
+                    copy.write_row([item.seq])
+            elif order == "item first":
+                with item, db.transaction(), cursor.copy(statement) as copy:
+                    copy.write_row([item.seq])
+            else:
+                with db.transaction(), cursor.copy("COPY (SELECT 1) TO STDOUT") as copy:
+                    with item:
+                        copy.read_row()
+                    list(copy)
+    expected = {"copy first": ([], 2), "item first": ([1, 2], 0), "copy out": ([], 0)}
+    assert (postgres.effects(), len(q)) == expected[order]
 
 
 TASKS = """
