@@ -183,6 +183,7 @@ def test_an_item_can_select_only_a_task(site: Site) -> None:
     assert all("is not in the tasks module" in reason for _, reason in letters[4:])
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(sys.version_info < (3, 15), reason="requires Python 3.15")
 @pytest.mark.parametrize("alias", ["", "as renamed"])
 def test_a_task_can_be_imported_lazily_into_a_tasks_module(site: Site, alias: str) -> None:
@@ -195,6 +196,7 @@ def test_a_task_can_be_imported_lazily_into_a_tasks_module(site: Site, alias: st
     assert site.work() == [[1]]
 
 
+@pytest.mark.extended
 def test_a_task_is_refused_if_the_worker_would_run_another_function(site: Site) -> None:
     shared = "\ncharge = task(lambda: show('charge'))\nrefund = task(lambda: show('refund'))\n"
     site.write("probe/tasks.py", FILES["probe/tasks.py"] + shared)
@@ -294,6 +296,7 @@ def test_a_mistake_in_the_settings_is_named_and_creates_nothing(site: Site) -> N
     assert not (site.directory / "spool").exists()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("options", "status", "message"),
     [
@@ -347,6 +350,7 @@ def test_workers_use_their_own_working_connections(
     assert len({supervisor, first, second}) == 3
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("engine", ["sqlite3", "postgresql"])
 def test_a_task_leaves_no_state_for_the_next_one(
     site: Site, request: pytest.FixtureRequest, engine: str
@@ -377,11 +381,13 @@ def test_a_task_leaves_no_state_for_the_next_one(
     assert (dead, saved) == ([True] * 6, [0, 1, 2] * 3)
 
 
+@pytest.mark.extended
 def test_callbacks_run_after_a_commit_without_autocommit(site: Site) -> None:
     site.python("commit_manually.enqueue()")
     assert site.work() == [[["follow-up"], {}]]
 
 
+@pytest.mark.extended
 def test_a_worker_does_not_inherit_objects_from_the_supervisor(site: Site) -> None:
     """The supervisor imports the models, and the system checks import the views."""
     site.write("probe/models.py", "import os\nimported_by = os.getpid()\n")
@@ -392,6 +398,7 @@ def test_a_worker_does_not_inherit_objects_from_the_supervisor(site: Site) -> No
     assert site.work() == [[True]]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("how", "attempts"), [("thread", 1), ("getconn", 2)])
 def test_a_leaked_pool_connection_does_not_disable_the_worker(
     site: Site, server: Server, how: str, attempts: int
@@ -436,6 +443,7 @@ def test_a_draining_pool_leaves_a_newer_task_for_the_next_pool(site: Site, seale
         assert item.attempts == 1
 
 
+@pytest.mark.extended
 def test_an_annotation_can_use_a_name_that_only_type_checkers_import(site: Site) -> None:
     site.write(
         "shop/tasks.py",
@@ -451,6 +459,7 @@ def test_an_annotation_can_use_a_name_that_only_type_checkers_import(site: Site)
     """) == [[7]]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("change", ["replaced", "deleted"])
 def test_enqueue_reopens_a_removed_queue(site: Site, change: str) -> None:
     [(error, _)] = site.python(f"""
@@ -501,6 +510,7 @@ def test_an_item_is_not_acked_inside_an_atomic_block_that_has_written(site: Site
         """) == [0, 1]
 
 
+@pytest.mark.extended
 def test_an_item_is_not_acked_inside_the_atomic_block_of_a_caller(site: Site) -> None:
     assert site.python("""
         import mpqueue
@@ -536,6 +546,7 @@ with mpqueue.Queue("plain") as q, q.consumer() as consumer:
     site.run("python mail.py", 0)
 
 
+@pytest.mark.extended
 def test_the_transaction_of_a_test_case_does_not_prevent_an_ack(site: Site) -> None:
     assert site.python("""
         import mpqueue

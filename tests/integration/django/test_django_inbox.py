@@ -133,6 +133,7 @@ def test_threads_share_an_outbox_and_commit_it_with_their_own_changes(run: Run) 
     assert saved == bodies == [1, 2]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("engine", ["pool"])
 def test_an_inbox_refuses_a_transaction_that_it_cannot_commit(run: Run) -> None:
     assert run("""
@@ -148,6 +149,7 @@ def test_an_inbox_refuses_a_transaction_that_it_cannot_commit(run: Run) -> None:
     """) == [[], 2]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("engine", ["sqlite"])
 def test_an_inbox_joins_the_other_inboxes_that_wait_for_the_write_lock(run: Run) -> None:
     assert run("""
@@ -164,6 +166,7 @@ def test_an_inbox_joins_the_other_inboxes_that_wait_for_the_write_lock(run: Run)
     """) == ["db"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("engine", ["postgres"])
 def test_django_replaces_a_connection_that_only_the_inbox_saw_fail(run: Run) -> None:
     assert run("""

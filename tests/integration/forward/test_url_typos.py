@@ -103,6 +103,7 @@ def no_dns() -> Iterator[None]:
         yield
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("no_dns")
 def test_no_typo_reveals_the_secret(open_queue: OpenQueue) -> None:
     for client in ("nats", "psycopg", "redis"):
