@@ -24,7 +24,8 @@ class ThreadState:
 
     id: int
     key: int  # Identifies the thread, even after its ID is reused. See `threads.current.key`.
-    # The code object and bytecode offset of each recorded caller of the thread's last get().
+    # The call stack of the thread's last get(), as (code object, bytecode offset) pairs. Only the
+    # innermost few frames are kept, unless that get() raised an exception.
     got_at: Sites = field(default_factory=list)
     failed_get: bool = False  # Whether the thread's last get() raised an exception.
     # The process's count of interrupting signals, such as Ctrl-C, at the thread's last get().

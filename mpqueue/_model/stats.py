@@ -91,8 +91,8 @@ class Stats:
         unsynced_items: The maximum number of items that a power cut could lose now, including
             puts in progress.
         unsynced_bytes: The frame bytes of unsynced items.
-        oldest_ready_age_seconds: The age of the oldest unacked item that is due, or 0.0 if there
-            is none. The age of a delayed item is measured from its due time.
+        oldest_ready_age_seconds: The age of the first ready or in-flight item in queue order, or
+            0.0 if there is none. The age of a delayed item is measured from its due time.
         floor: The lowest unresolved sequence number, or `next_seq` if the queue is empty.
         next_seq: The sequence number of the next put.
         read_seq: The sequence number that the consumer reads next.

@@ -149,8 +149,9 @@ def _announce_as_reader(descriptor: int, offset: int) -> None:
 def request_single_jobs(descriptor: int, uuid: str) -> None:
     """Ask the pipe's writer to keep the output of only one job in the pipe at a time.
 
-    The request applies only to an `exec` or `work` that consumes the queue `uuid`. This process can
-    then tell from carries_job() which job has produced the input that it is reading.
+    The pipe's reader calls this function so that carries_job() can identify the job whose output it
+    is reading. The writer honors the request only if it is an `exec` or `work` process that
+    consumes the queue `uuid`.
     """
     _announce_as_reader(descriptor, _SINGLE_JOBS + int(uuid[:12], 16))
 

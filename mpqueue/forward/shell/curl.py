@@ -41,8 +41,6 @@ _ROLES = {
 _TAKES_VALUE = "data", "upload", "output", "setting", "retry"
 _STDIN = "-", ".", "/dev/stdin"
 
-_Options = list[tuple[str, str]]
-
 
 def _role(name: str) -> str:
     return next((role for role, names in _ROLES.items() if re.fullmatch(names, name)), name)

@@ -703,7 +703,7 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint64_t floor; /* the lowest seq that is not resolved */
     uint64_t next_seq, read_seq, epoch;
     uint64_t floor_lag_items; /* next_seq - floor */
-    /* The time since the oldest unresolved item became ready, or 0. Delayed items are ignored. */
+    /* The time since the first unresolved item became ready, or 0. Delayed items are ignored. */
     uint64_t oldest_age_ns;
     uint64_t segments, kept_segments, disk_bytes, capacity_bytes, free_bytes;
     uint64_t allocated_free_bytes; /* unused space in the last segment and the prepared one */

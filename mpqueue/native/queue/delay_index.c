@@ -1,4 +1,4 @@
-/* delay_index.c - Count the delayed items, and find when the oldest undelayed item became ready.
+/* delay_index.c - Count the delayed items, and find when the first undelayed item became ready.
  *
  * A delayed item becomes ready when its due time passes, and no process updates a counter at that
  * moment. The number of delayed items must therefore be computed on request. A live consumer counts
