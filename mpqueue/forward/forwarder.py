@@ -122,7 +122,7 @@ class Forwarder:
     """
 
     sent: int = 0
-    """The number of records that the sink has accepted, excluding those counted in `resent`."""
+    """The number of records that the sink has accepted, excluding `skipped` and `resent`."""
     skipped: int = 0
     """The number of items that were acked without being sent because the sink already had them."""
     resent: int = 0
@@ -606,7 +606,8 @@ class Forwarder:
             feed.consumer.ack_many(items[:done])
         while done < len(items):
             if accepted := self._write(reconciler, records[done:] if done else records, feed):
-                self.sent += accepted
+                self.sent += accepted - self._sink._already_stored
+                self.skipped += self._sink._already_stored
                 feed.unacked += items[done : done + accepted]
                 done += accepted
                 # If this batch is complete and the next one is already reserved, do not save yet.
@@ -758,9 +759,9 @@ class Forwarder:
             # before writing, because the sink may store the records even if the write reports a
             # failure.
             reconciler.note_resend(time.time_ns())
-            accepted = self._write(reconciler, batch)
-            self.resent += accepted
-            if not accepted:
+            if accepted := self._write(reconciler, batch):
+                self.resent += accepted - self._sink._already_stored
+            else:
                 reconciler.note_rejected_resend()
             batch = batch[max(1, accepted) :]
 

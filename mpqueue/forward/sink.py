@@ -219,6 +219,7 @@ class BaseSink(Sink):
     write_timeout = math.inf
 
     _is_base_sink = True
+    _already_stored = 0  # How many records of the last successful write the sink already had.
     _checking = False  # Set by the forwarder while the sink is open for a check, not for sending.
     # Whether `write()` calls `_before_commit` before the server can store the batch. The forwarder
     # can then add the batch to its ledger while the server is busy, instead of before the write.

@@ -101,11 +101,9 @@ class NatsSubject(BaseSink):
         self._baselines: dict[str, Baseline] = {}  # The counters at the last check, by subject.
         self._repair_until: Offset = NO_OFFSET  # A resend that fills a gap ends at this offset.
         self._reordered = 0  # The stream sequence number of the newest message that filled a gap.
-        self._offered: Offset = NO_OFFSET
         self._trusts_removals = False  # Whether every missing message is assumed to be consumed.
-        self._stream = self._subject = self._uuid = ""
+        self._stream = self._subject = ""
         self._confirmed: Offset | None = None
-        self._resend_until: Offset = NO_OFFSET  # Records up to this offset are resends.
         self._last: Offset = NO_OFFSET
         self._offset_read = False  # Whether last_offset() was called on this connection.
         self._writing: asyncio.Task[Any] | None = None
@@ -115,16 +113,13 @@ class NatsSubject(BaseSink):
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
         self.close()
-        self._source = source
-        self._uuid, self._confirmed = source.uuid, source.confirmed
-        self._heartbeat, self._has_written = source.heartbeat, False
-        self.receipt, self._offset_read = source.receipt, False
-        self._offered, self._in_doubt = source.offered, source.in_doubt
+        self._source, self._confirmed, self._in_doubt = source, source.confirmed, source.in_doubt
+        self.receipt, self._offset_read, self._has_written = source.receipt, False, False
         saved = Receipt.unpack(source.receipt)
         self._rollout.resume(saved)
         self._reordered = saved.seq if saved.reordered else 0
         self._leader, self._repair_until = "", NO_OFFSET
-        self._resend_until = source.confirmed or NO_OFFSET
+        self._resend_until = source.confirmed or NO_OFFSET  # Records up to here are resends.
         self._subject = f"mpq.{source.name}.{source.uuid}"
         self._sends_to = "mpq.{}.{}".format(*source.sends_as or (source.name, source.uuid))
         # Load this subject's baseline (its counters at the last check). For other subjects, such as
@@ -192,7 +187,7 @@ class NatsSubject(BaseSink):
     def _report_progress(self) -> None:
         if self._scanning:
             self._save_findings()
-            self._heartbeat()
+            self._source.heartbeat()
 
     def _save_findings(self) -> None:
         findings = self._baselines[self._subject].findings
@@ -237,7 +232,7 @@ class NatsSubject(BaseSink):
             self._stream = await create_stream(js, replicas, self._running.version, self._sends_to)
         await await_leader(js, self._stream)
         self._messages = Messages(
-            self._client, self._stream, self._subject, self._uuid, self._options.timeout_s
+            self._client, self._stream, self._subject, self._source.uuid, self._options.timeout_s
         )
         self._publisher = Publisher(self._messages, self._check_settings)
         await self._publisher.subscribe()
@@ -751,7 +746,7 @@ class NatsSubject(BaseSink):
         return bool(seq <= state.last_seq and state.messages < state.last_seq)
 
     async def _publish(self, batch: Sequence[Record]) -> int:
-        self._writing = asyncio.current_task()
+        self._writing, self._already_stored = asyncio.current_task(), 0
         await self._rollout.wait(self._check_settings)
         if not self._options.allow_weak:
             self._rollout.check(self._stream, self._created)
@@ -759,7 +754,8 @@ class NatsSubject(BaseSink):
             # Force a check, which saves the raised limit. Otherwise, a change from 100 to 200 and
             # back to 100 would go unnoticed, although lowering a limit can remove messages.
             raise SinkChanged(f"a limit of the stream {self._stream} was raised")
-        batch = retention.within_limit(self._publisher.limit(batch, self._offered), self._size_max)
+        batch = self._publisher.limit(batch, self._source.offered)
+        batch = retention.within_limit(batch, self._size_max)
         if batch[0].offset < self._resend_until:
             batch = limit_resend(batch, self._resend_until, is_first=self._last == NO_OFFSET)
         free = await self._optional.free_bytes(self._js, self._config.num_replicas)
@@ -790,6 +786,7 @@ class NatsSubject(BaseSink):
             if not acks:
                 return await self._send(batch[:1])
         fresh = sum(not ack.get("duplicate") for ack in acks)
+        self._already_stored += len(acks) - fresh
         self._baselines[self._subject] = self._baselines[self._subject].after_send(fresh)
         self._last = self._confirmed = batch[len(acks) - 1].offset
         *earlier, seq = Receipt.unpack(self.receipt).seq, *(ack["seq"] for ack in acks)

@@ -311,7 +311,7 @@ def test_a_resend_to_a_complete_stream_needs_no_write_for_each_item(
         mock.patch.object(sink, "write", wraps=sink.write) as write,
     ):
         (forwarder := Forwarder(q, sink, retry_timeout=0)).run(once=True)
-    assert (bodies(nats, q), forwarder.resent, network.sizes) == (MANY, len(MANY), [499])
+    assert (bodies(nats, q), forwarder.resent, network.sizes) == (MANY, 0, [499])
     assert write.call_count < 10
 
 

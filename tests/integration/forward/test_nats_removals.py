@@ -344,21 +344,11 @@ FIVE = [b"1", b"2", b"3", b"4", b"5"]
 
 
 @pytest.mark.parametrize(
-    ("retention", "gone", "resent"),
-    [
-        ("limits", [3], 3),
-        ("limits", [1], 5),
-        ("limits", [2, 5], 4),
-        ("workqueue", [4, 5], 2),
-    ],
+    ("retention", "gone"),
+    [("limits", [3]), ("limits", [1]), ("limits", [2, 5]), ("workqueue", [4, 5])],
 )
 def test_messages_that_disappear_at_a_restart_require_a_choice(
-    nats: Nats,
-    open_queue: OpenQueue,
-    forward_once: ForwardOnce,
-    retention: str,
-    gone: list[int],
-    resent: int,
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, retention: str, gone: list[int]
 ) -> None:
     q = open_queue()
     create_stream(nats, retention=retention, subjects=[f"mpq.spool.{q.uuid}"])
@@ -366,7 +356,7 @@ def test_messages_that_disappear_at_a_restart_require_a_choice(
     forward_once(nats.url)
     restart_without(nats, *gone)
     assert "--acked resend" in forward_once(nats.url, code=7)
-    assert f"{resent} resent, 0 lost" in forward_once(nats.url, "--acked", "resend")
+    assert f"{len(gone)} resent, 0 lost" in forward_once(nats.url, "--acked", "resend")
     q.put(b"6")
     assert "1 sent, 0 skipped, 0 resent, 0 lost" in forward_once(nats.url)
     assert stored_bodies(nats) == {*FIVE, b"6"}
@@ -425,7 +415,7 @@ def test_an_interrupted_resend_is_not_hidden_by_the_messages_after_the_gap(
     running = Forwarder(q, sink, batch=1, acked="resend", retry_timeout=0)
     with pytest.raises(SinkUnavailable, match="interrupted"):
         running.run(once=True)
-    assert f"{4 - writes} resent, 0 lost" in forward_once(nats.url)
+    assert f"{2 - writes} resent, 0 lost" in forward_once(nats.url)
     assert stored_bodies(nats) == set(FIVE)
 
 
@@ -454,7 +444,7 @@ def test_a_gap_in_an_unconfirmed_batch_is_resent_without_a_choice(
     with mock.patch.object(Reconciler, "confirm", side_effect=SinkUnavailable("stopped")):
         forward_once(nats.url, "--create", "--retry-timeout", "0s", code=74)
     restart_without(nats, 3)
-    assert "3 sent, 2 skipped" in forward_once(nats.url)
+    assert "1 sent, 4 skipped" in forward_once(nats.url)
     assert stored_bodies(nats) == set(FIVE)
 
 
@@ -488,7 +478,7 @@ def test_the_missing_start_of_an_unconfirmed_batch_is_resent(
     with mock.patch.object(Reconciler, "confirm", side_effect=SinkUnavailable("stopped")):
         forward_once(nats.url, "--retry-timeout", "0s", code=74)
     restart_without(nats, 1 + drained)
-    assert "5 sent, 0 skipped" in forward_once(nats.url)
+    assert "1 sent, 4 skipped" in forward_once(nats.url)
     assert stored_bodies(nats) == set(FIVE)
 
 
@@ -537,7 +527,7 @@ def test_an_old_gap_in_a_cluster_is_found_although_the_leader_is_the_same(
     assert "0 resent, 0 lost" in forward_once(nats.url)
     nats.call(lambda js: js.delete_msg("mpq", 3))
     assert "--acked resend" in forward_once(nats.url, code=7)
-    assert "69 resent, 0 lost" in forward_once(nats.url, "--acked", "resend")
+    assert " 1 resent, 0 lost" in forward_once(nats.url, "--acked", "resend")
     nats.call(lambda js: js.publish("mpq.other", b""))
     nats.call(lambda js: js.purge_stream("mpq", subject="mpq.other"))
     assert "0 resent, 0 lost" in forward_once(nats.url)  # A filled gap is not reported again.
@@ -722,7 +712,7 @@ def test_messages_that_a_refused_limit_discarded_require_a_choice_after_its_remo
     nats.call(lambda js: js.update_stream(name="mpq", subjects=["mpq.>"], max_msgs=-1))
     if limit < len(FIVE):
         assert "had an unsafe setting" in forward_once(nats.url, code=7)
-        assert "5 resent, 0 lost" in forward_once(nats.url, "--acked", "resend")
+        assert "3 resent, 0 lost" in forward_once(nats.url, "--acked", "resend")
     assert "0 resent, 0 lost" in forward_once(nats.url)
     assert stored_bodies(nats) == set(FIVE)
 

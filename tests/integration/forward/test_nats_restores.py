@@ -73,9 +73,7 @@ def test_other_queues_and_a_purge_do_not_hide_a_restore(
         forwarder.run(once=True, heartbeat=lambda: lose_item() if forwarder.sent else None)
     except SinkRefused:  # NATS 2.15 reports a new stream, so the items are resent without a choice.
         assert "restored" in forward_once(nats.url, code=7)
-        # Only the check after the batch finds the restore, so that batch is resent too.
-        summary = "3 resent, 0 lost" if when == "before a batch" else "2 resent, 0 lost"
-        assert summary in forward_once(nats.url, "--acked=resend")
+        assert "2 resent, 0 lost" in forward_once(nats.url, "--acked=resend")
     else:
         assert (forwarder.resent, forwarder.lost) == (2, 0)
     assert nats.call(lambda js: js.stream_info("mpq")).state.messages >= 2

@@ -152,7 +152,7 @@ def test_message_dropped_from_the_middle_of_a_batch_is_resent(
     warnings: list[str] = []
     forwarder = Forwarder(q, open_sink(nats.url, on_warning=warnings.append))
     forwarder.run(once=True)
-    assert (forwarder.skipped, forwarder.sent) == (2, 4)
+    assert (forwarder.skipped, forwarder.sent) == (4, 2)
     assert "arrive out of order" in warnings[0]
     assert {record.body for record in nats.stored(q.uuid)} == {b"%d" % n for n in range(9)}
 

@@ -66,7 +66,7 @@ def test_only_a_rollback_to_before_a_repair_requires_a_choice(
         with broker.client() as client:
             client.execute("TRUNCATE mpq_message")
     broker.snapshot()
-    assert "6 resent" in forward_once(broker.url, "--acked", "resend")
+    assert f"{3 if kind == 'nats' else 6} resent" in forward_once(broker.url, "--acked", "resend")
     q.put_many(later)
     forward_once(broker.url)
     broker.roll_back()
