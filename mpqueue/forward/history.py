@@ -4,7 +4,10 @@ A position is an item's epoch and sequence number, packed into one integer. The 
 forwarder's record of the positions that it has sent. See `_model.forwarding.ledger`.
 """
 
+import heapq
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import groupby
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +19,7 @@ from mpqueue._model.forwarding.ledger import Kind, Ledger, Position, Span, offse
 from mpqueue._model.offset import Offset
 from mpqueue.codecs.registry import decode_body
 from mpqueue.exceptions import CodecError
-from mpqueue.forward.record import Record
+from mpqueue.forward.record import Record, Stored
 from mpqueue.pipeline import _sink_headers
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import read_control
@@ -231,3 +234,23 @@ def missing_records(
             headers = _sink_headers(found.id, found.body, found.headers, moved)
             previous = position
             yield Record(offset, body, headers, found.enqueued_at)
+
+
+def with_placeholders(
+    records: Iterable[Record], ledger: Ledger, stored: Callable[[Offset], Iterable[Offset]]
+) -> Iterator[Record]:
+    """Yield `records`, and a placeholder for each other missing record that the sink still has.
+
+    `records` is the result of `missing_records()`, and `stored` is `BaseSink._offsets_after_gap`.
+
+    A resend counts the records that it leaves out as lost, and removes them from the ledger. A
+    placeholder keeps its record in the ledger, so the record is counted if the sink loses it later.
+    """
+    until = offset_of(ledger.confirmed)
+    found = stored(offset_of(ledger.sink + 1)) if ledger.sink < ledger.confirmed else ()
+    sent = (each for each in found if each <= until and ledger.was_sent(position_of(each)))
+    placeholders = (Stored(offset, b"", {}, 0) for offset in sent)
+    # The merge is stable, so a record takes precedence over a placeholder with the same offset.
+    key = attrgetter("offset")
+    for _, group in groupby(heapq.merge(records, placeholders, key=key), key):
+        yield next(group)

@@ -659,7 +659,7 @@ class Reconciler:
     # ---- Records that the sink has lost
 
     def missing_records(self) -> Iterator[Record]:
-        """Return the records that the sink has lost and that the queue can still resend.
+        """Return the confirmed records after the sink offset that the queue or the sink still has.
 
         Raises:
             SinkLost: `strict` is set, and some lost records cannot be resent.
@@ -669,7 +669,8 @@ class Reconciler:
 
     def _resendable(self, ledger: Ledger) -> Iterator[Record]:
         latest = self._file.state.offered_time
-        return history.missing_records(self._queue, ledger, latest, self._note_undecodable)
+        records = history.missing_records(self._queue, ledger, latest, self._note_undecodable)
+        return history.with_placeholders(records, ledger, self._sink._offsets_after_gap)
 
     def _require_resendable(self, after: Position) -> None:
         if not self._run.strict:
@@ -679,7 +680,9 @@ class Reconciler:
         change = self._diagnose(ledger.write_off())
         if (lost := change.lost - self._run.count_all(self._resendable(ledger))) > 0:
             exact = change.exact and not self.prober.questions.doubt
-            error = SinkLost(self._describe_loss(lost, exact, change.lost - lost))
+            stored = history.with_placeholders((), ledger, self._sink._offsets_after_gap)
+            resendable = change.lost - lost - self._run.count_all(stored)
+            error = SinkLost(self._describe_loss(lost, exact, resendable))
             raise error._with_offset(offset_of(after))
 
     def _note_undecodable(self, error: CodecError) -> None:

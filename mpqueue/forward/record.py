@@ -195,6 +195,13 @@ class Undecryptable(Record):
     """The placeholder for an item that is not valid ciphertext. It is never written to a sink."""
 
 
+class Stored(Record):
+    """The placeholder in a resend for a record that the sink still has, but the queue does not.
+
+    Only the offset is valid. The sink accepts the placeholder without writing anything.
+    """
+
+
 class Records:
     """Convert reserved items, whose values must be bytes, to the records that a sink receives."""
 

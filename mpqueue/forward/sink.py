@@ -77,6 +77,7 @@ _REQUESTS = (
     "_load_omissions",
     "_save_omissions",
     "_ends_with_other_item",
+    "_offsets_after_gap",
     "_await_replicas",
 )
 """The methods of `BaseSink` that contact the server, apart from the iterator `_read_back()`."""
@@ -323,6 +324,14 @@ class BaseSink(Sink):
         """Yield the offsets of the records that the sink still has, starting at `first`.
 
         It is called only if `_load_omissions()` returns None or `_has_outgrown()` returns True.
+        """
+        return iter(())
+
+    def _offsets_after_gap(self, first: Offset) -> Iterator[Offset]:
+        """Return the offsets of the records that the sink has beyond its offset, in sorted order.
+
+        The result starts at `first`, and can repeat an offset. Until the sink is closed, `write()`
+        must accept a `Stored` placeholder for each of these offsets.
         """
         return iter(())
 

@@ -81,8 +81,7 @@ class NatsSubject(BaseSink):
     def __init__(self, url: str, options: SinkOptions) -> None:
         self.name, self.address, urls = parse_url(url)
         self._topology = Topology(urls, options.timeout_s, self.name, options.on_warning)
-        self._options = options
-        self.write_timeout = options.timeout_s
+        self._options, self.write_timeout = options, options.timeout_s
         self._background = LoopThread()
         self._client: Any = None
         self._failures: list[Exception] = []  # The errors that the client reported by callback.
@@ -170,6 +169,11 @@ class NatsSubject(BaseSink):
         # Skip large bodies, because they can cause a disconnect and this search is not retried.
         self._client.skips_bodies = True
         return self._messages.read_back(first, self._last, self._run)
+
+    def _offsets_after_gap(self, first: Offset) -> Iterator[Offset]:
+        self._scanning = (inventory := self._publisher.inventory).must_read
+        self._run(unless_server_gone(self._client, inventory.read(first), self._describe))
+        return inventory.offsets()
 
     def _run[T](self, work: Coroutine[Any, Any, T]) -> T:
         try:
@@ -321,17 +325,16 @@ class NatsSubject(BaseSink):
         Each connection therefore reads back the first message that it sends.
         """
         seqs = [ack["seq"] for ack in acks if not ack.get("duplicate")]  # Duplicates were read.
-        seq = min(ack["seq"] for ack in acks)
-        first, count = self._state.first_seq, self._publisher.totals.in_subject
+        seq, count = min(seqs, default=0), self._publisher.totals.in_subject
         # If an earlier fast batch stored one of the messages, readers may have removed it since.
         # `seq` can then be below the stream's first sequence number without any fault.
-        if any("from_batch" in ack for ack in acks):
-            first = 0
-        readable = self._has_written or await self._messages.get(seq=seq)
-        self._has_written = True
+        first = 0 if any("from_batch" in ack for ack in acks) else self._state.first_seq
+        readable = self._has_written or not seqs or await self._messages.get(seq=seq)
+        self._has_written |= bool(seqs)
         await self._check_settings()
         stored = range(self._state.first_seq, self._state.last_seq + 1)
-        if seq < first or (not readable and seq in stored and len(stored) == self._state.messages):
+        must_exist = seq in stored and len(stored) == self._state.messages
+        if 0 < seq < first or (must_exist and not readable):
             text = f"the stream {self._stream} confirmed message {seq} but cannot read it"
             raise self._refusal(f"{text}; {RESTART}")
         if (totals := self._publisher.totals).is_shared and totals.in_subject < count + len(seqs):

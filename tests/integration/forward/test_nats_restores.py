@@ -289,7 +289,7 @@ def test_a_copy_with_the_original_sequence_number_does_not_hide_a_rollback(
     assert nats.call(lambda js: js.publish(copy.subject, copy.data, headers=copy.headers)).seq == 5
     if lost:
         with mock.patch("mpqueue.forward.history.missing_records", return_value=(x for x in ())):
-            assert "at most 3 lost" in forward_once(nats.url, code=5)
+            assert "at most 2 lost" in forward_once(nats.url, code=5)  # The copy is stored.
     else:
         forward_once(nats.url)
         assert sorted(each.body for each in nats.stored(q.uuid)) == [b"1", b"2", b"3", b"4"]
