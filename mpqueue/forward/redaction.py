@@ -50,12 +50,12 @@ def secrets_in(url: str) -> set[str]:
 
 
 def hosts_with_tokens(url: str) -> set[str]:
-    """Return the hosts in a list of NATS URLs that have no login and begin with a listed token.
+    """Return the hosts in a NATS server list that lack their own login and begin with a token.
 
     Such a host may be valid, but it may also be TOKEN@HOST without the @.
     """
     tokens = tuple(re.findall(r"://([^/:]+):?@", url))
-    hosts = re.findall(r"(?<=://)(?![^/]*@)[^/:,\s]+", url)
+    hosts = re.findall(r"(?:://|,\s*)(?![^/]*@|\w+://)([^/:,\s]+)", url)
     return {host for host in hosts if host.startswith(tokens)}
 
 

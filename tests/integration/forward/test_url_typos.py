@@ -171,3 +171,13 @@ def test_an_ambiguous_url_gives_the_cause_and_the_character_to_encode(
         Forwarder(open_queue(), open_sink(url)).check()
     assert str(raised.value).count(f"write it as {escape}") == 1
     assert not re.search("hunter|127", str(raised.value))
+
+
+@pytest.mark.usefixtures("no_dns")
+def test_a_listed_nats_host_that_begins_with_the_token_is_hidden(open_queue: OpenQueue) -> None:
+    pytest.importorskip("nats")
+    sink = open_sink("nats://hunter@one,huntertwo:1, hunterthree,nats://hunterfour")
+    with pytest.raises(SinkError) as raised:
+        Forwarder(open_queue(), sink).check()
+    assert sink.name.startswith("nats://one,...:1,")
+    assert "hunter" not in f"{sink.name} {raised.value}"
