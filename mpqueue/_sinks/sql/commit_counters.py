@@ -52,6 +52,7 @@ from mpqueue._sinks.sql.database import (
     Database,
     DatabaseRolledBack,
     TransactionError,
+    driver_error,
     is_locked,
     text,
 )
@@ -130,8 +131,9 @@ def counter_table_definition(inbox_table: str) -> str:
     )
 
 
-def _is_refusal(error: Exception) -> bool:
+def _is_refusal(error: BaseException) -> bool:
     """Return whether an error means that the counter table is missing or may not be used."""
+    error = driver_error(error)
     return (
         isinstance(error, _Unusable)
         or getattr(error, "sqlite_errorcode", 0) in (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_AUTH)
@@ -215,8 +217,8 @@ class CommitCounters:
                 rows = self._usable_rows()
                 if rows is not None and (error := self._find_loss(copies, rows)):
                     raise error
-        except sqlite3.OperationalError as failure:
-            if not is_locked(failure):
+        except Exception as failure:
+            if self._database.kind != "sqlite" or not is_locked(failure):
                 raise
 
     @contextlib.contextmanager

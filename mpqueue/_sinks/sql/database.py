@@ -227,8 +227,14 @@ def limiting_lock_waits(database: Database, seconds: float) -> Iterator[None]:
         database.lock_wait_ms = 0
 
 
-def is_locked(error: Exception) -> bool:
+def driver_error(error: BaseException) -> BaseException:
+    """Return the driver's exception if Django has wrapped it in `error`, or else `error` itself."""
+    return (type(error).__module__ == "django.db.utils" and error.__cause__) or error
+
+
+def is_locked(error: BaseException) -> bool:
     """Return whether a statement timed out while it waited for another transaction's lock."""
+    error = driver_error(error)
     busy = getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_BUSY
     # 55P03 is PostgreSQL's error code lock_not_available.
     return busy or getattr(error, "sqlstate", None) == "55P03"
@@ -240,7 +246,7 @@ def explaining_role_change() -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if getattr(error, "sqlstate", None) == "42501":  # PostgreSQL's insufficient_privilege
+        if getattr(driver_error(error), "sqlstate", None) == "42501":  # insufficient_privilege
             error.add_note(
                 "mpqueue updates its table after the block. If the block runs SET LOCAL ROLE, end "
                 "it with SET LOCAL ROLE NONE, or grant that role access to the table."

@@ -7,6 +7,7 @@ connection for every call, and leaves the application's transactions to `atomic(
 """
 
 import contextlib
+import inspect
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -17,7 +18,6 @@ from mpqueue._sinks.sql.database import (
     TransactionError,
     explaining_role_change,
 )
-from mpqueue._sinks.sql.sqlite import Sqlite
 from mpqueue._util.loaded import loaded
 
 
@@ -40,6 +40,8 @@ def alias_of(connection: object) -> str | None:
 class DjangoConnection:
     """Passes each call to the adapter of the calling thread's current driver connection.
 
+    The driver's exceptions are converted to Django's, such as `django.db.OperationalError`.
+
     Args:
         alias: The database's key in Django's `DATABASES` setting.
         adapt: Returns the adapter for a driver connection.
@@ -51,7 +53,8 @@ class DjangoConnection:
         self._cache = threading.local()
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._current(), name)
+        value = getattr(self._current(), name)
+        return self._wrapper.wrap_database_errors(value) if inspect.ismethod(value) else value
 
     @property
     def _wrapper(self) -> Any:
@@ -60,10 +63,6 @@ class DjangoConnection:
     def _current(self) -> Database:
         wrapper = self._wrapper
         wrapper.ensure_connection()
-        # Django does not see the errors of mpqueue's statements. Report a lost connection to it, so
-        # that close_old_connections() replaces that connection.
-        if getattr(wrapper.connection, "closed", False):
-            wrapper.errors_occurred = True
         database: Database | None = getattr(self._cache, "database", None)
         if database is None or database.connection is not wrapper.connection:
             database = self._cache.database = self._adapt(wrapper.connection)
@@ -77,7 +76,8 @@ class DjangoConnection:
                 f"the database {self._alias!r} is already in an atomic() block; make this call "
                 "outside of that block"
             )
-        self._current().require_idle()
+        with self._wrapper.wrap_database_errors:
+            self._current().require_idle()
 
     @contextlib.contextmanager
     def transaction(
@@ -87,13 +87,13 @@ class DjangoConnection:
         self.require_idle()
         database = self._current()
         if not keep_isolation:  # The ORM takes no part in this transaction.
-            with database.transaction(before_commit):
+            with self._wrapper.wrap_database_errors, database.transaction(before_commit):
                 yield
             return
         with self._atomic():
-            database.run(f"SAVEPOINT {SAVEPOINT}")
-            if isinstance(database, Sqlite):
-                database.lock_for_writing()
+            self.run(f"SAVEPOINT {SAVEPOINT}")
+            if database.kind == "sqlite":
+                self.lock_for_writing()
             yield
             if self._wrapper.needs_rollback:  # atomic() would roll back without raising.
                 raise TransactionError(
@@ -101,10 +101,10 @@ class DjangoConnection:
                     "error, called set_rollback() or closed the connection; to recover from an "
                     "error, put the failing statement in its own atomic() block"
                 )
-            database.end_savepoint(f"RELEASE SAVEPOINT {SAVEPOINT}")
+            self.end_savepoint(f"RELEASE SAVEPOINT {SAVEPOINT}")
             with explaining_role_change():
                 before_commit()
-            database.require_transaction()  # This detects a replaced SQLite file.
+            self.require_transaction()  # This detects a replaced SQLite file.
 
     @contextlib.contextmanager
     def _atomic(self) -> Iterator[None]:
