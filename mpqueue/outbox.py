@@ -157,6 +157,8 @@ class Outbox:
 
         - After ALTER TABLE or CREATE UNIQUE INDEX in SQLite, writes to the table fail.
         - After the table is recreated or gets a PostgreSQL inheritance child, the relay fails.
+          This method then logs a warning. For a SQLite table with a primary key, it also adds an
+          item for each row that was inserted, deleted or updated in the meantime.
         - After a partition is added, the relay logs a warning.
 
         In SQLite, this method stores a copy of the table, from which the triggers learn which rows
@@ -175,8 +177,31 @@ class Outbox:
         """
         watched = self._database.table(table, max_length=63)  # PostgreSQL truncates longer names.
         with self._database.transaction():
-            for statement in self._triggers(table, watched):
+            recreated = self._without_triggers()
+            statements = self._triggers(table, watched)
+            is_sqlite = self._database.kind == "sqlite"
+            missed = []
+            if is_sqlite and table.lower() in map(str.lower, recreated):
+                missed = sqlite_triggers.missed_changes(self._database, self._name, table)
+            for statement in missed + statements:
                 self._database.run(statement)
+            recreated -= self._without_triggers()
+        for name in sorted(recreated):
+            log.warn(
+                "outbox %s: the table %s had no triggers between its creation and this call of "
+                "watch(), so changes in that period were not captured. %s",
+                self._table,
+                name,
+                "watch() has added an item for each row that differs, except in new columns"
+                if missed
+                else "Check whether any program wrote to the table",
+            )
+
+    def _without_triggers(self) -> set[str]:
+        """Return the names of the watched tables that have none of the triggers of watch()."""
+        outbox = self._name if self._database.kind == "sqlite" else self._table
+        rows = self._database.read(INCOMPLETE[self._database.kind], [outbox])
+        return {_database.text(name) for name, lacks_all in rows if lacks_all}
 
     def _triggers(self, table: str, watched: str) -> list[str]:
         if self._database.kind == "postgres":

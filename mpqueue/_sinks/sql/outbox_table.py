@@ -1,6 +1,6 @@
 """The definition of the outbox table."""
 
-from mpqueue._sinks.sql.database import Database
+from mpqueue._sinks.sql.database import Database, TransactionError
 from mpqueue._sinks.sql.outbox_checks import require_supported_server
 
 _COLUMNS = {
@@ -21,4 +21,10 @@ def create_table(database: Database, table: str) -> str:
         # This partial index keeps each poll of the relay from reading all of those rows.
         f"{database.index(table, 'id')} WHERE refused IS NULL",
     ]
-    return database.create(table, *statements)
+    try:
+        return database.create(table, *statements)
+    except TransactionError as error:
+        raise TransactionError(
+            f"the outbox table {table} does not exist, and cannot be created in an open "
+            "transaction; first call Outbox() outside of any transaction, as in a deployment step"
+        ) from error

@@ -5,8 +5,8 @@ a trigger that fires before the outbox's can change a row again. The changes are
 from a *mirror*, a copy of the watched table. A row of the mirror is *stale* if the watched table
 has no equal row with the same key.
 
-I1  Only the triggers on the mirror add items, one for each change to it. Replaying the items
-    therefore reproduces the mirror.
+I1  The triggers on the mirror add one item for each change to it, and no other trigger adds any.
+    Replaying the items therefore reproduces the mirror.
 I2  A write can make a row stale only if the row has the write's old or new key, or shares a value
     of a unique index with the new row. The write's AFTER trigger checks all of these rows.
 I3  Rows are copied from the table, not from NEW, which may be outdated. With I2, the mirror equals
@@ -16,8 +16,10 @@ I3  Rows are copied from the table, not from NEW, which may be outdated. With I2
 import json
 import re
 import sqlite3
+from functools import partial
+from itertools import takewhile
 
-from mpqueue._sinks.sql.database import Database, identifier, text
+from mpqueue._sinks.sql.database import Database, driver_error, identifier, text
 
 # Matches one token of SQLite's SQL. Group 1 is the token, or is empty if the match is a comment.
 SQL_TOKEN = re.compile(
@@ -75,6 +77,38 @@ def statements(database: Database, outbox: str, table: str) -> list[str]:
         ]
         setup += mirror.tables()
     return setup + [f'CREATE TRIGGER main."{name}" {sql}' for name, sql in triggers.items()]
+
+
+def missed_changes(database: Database, outbox: str, table: str) -> list[str]:
+    """Return statements that report how a recreated table differs from the previous one's mirror.
+
+    Run them before the result of `statements()`, which replaces that mirror. Rows are matched by
+    primary key and compared in the columns that both tables have. The result is empty if the table
+    has no primary key, or if the mirror lacks one of the key's columns.
+    """
+    mirror, query = f"{outbox}_{table}_mirror", "SELECT name, pk FROM pragma_table_xinfo(?, 'main')"
+    # mpqueue's own columns follow the table's, and the first of them is the mirror's primary key.
+    stored = takewhile(lambda column: not column[1], database.read(query, [mirror]))
+    old = [text(name) for name, _ in stored]
+    new = {text(name): is_key for name, is_key in database.read(query, [table])}
+    key = [name for name in new if new[name]]
+    if not key or not set(key).issubset(old):
+        return []
+    before, after = f'main."{mirror}" AS OLD', f'main."{table}" AS NEW'
+    same_key = " AND ".join(f"OLD.{name} = NEW.{name}" for name in map(identifier, key))
+    changed = f"NOT {_equal([name for name in old if name in new], 'OLD', 'NEW')}"
+    first = identifier(key[0])
+    sources = {
+        "delete": f"{before} LEFT JOIN {after} ON {same_key} WHERE NEW.{first} IS NULL",
+        "update": f"{before} JOIN {after} ON {same_key} WHERE {changed}",
+        "insert": f"{after} LEFT JOIN {before} ON {same_key} WHERE OLD.{first} IS NULL",
+    }
+    columns = {"OLD": old, "NEW": list(new)}
+    return [
+        f'INSERT INTO main."{outbox}" (body) SELECT {_body(database, table, event, columns)} '
+        f"FROM {source}"
+        for event, source in sources.items()
+    ]
 
 
 class _Mirror:
@@ -169,19 +203,22 @@ class _Mirror:
                 f"INSERT INTO {self._rowids} (rowid) SELECT 2 WHERE NOT {aligned}",
                 f"DELETE FROM {self._rowids} WHERE rowid != 2",
             ]
+        columns = {"OLD": self._columns, "NEW": self._columns}
         for event, actions in self._actions().items():
+            body = _body(self._database, self._table, event, columns)
             start = f'{event} ON "{self._table}" BEGIN {self.signature}'
             found[f"{self.prefix}_pre{event}"] = f"BEFORE {start} {'; '.join(before)}; END"
             found[f"{self.prefix}_{event}"] = f"AFTER {start} {'; '.join(actions)}; END"
             found[f"{self.prefix}_mirror_on{event}"] = (
                 f"AFTER {event} ON {self._name} {reporting}"
-                f'BEGIN INSERT INTO "{self._outbox}" (body) VALUES ({self._body(event)}); END'
+                f'BEGIN INSERT INTO "{self._outbox}" (body) VALUES ({body}); END'
             )
         return found
 
     def _actions(self) -> dict[str, list[str]]:
         """Return the SQL statements that update the mirror after an insert, update or delete."""
         mirror, table = self._name, f'"{self._table}"'
+        equal = partial(_equal, self._columns)
         old, new, live = ([f"{row}.{x}" for x, _ in self._key] for row in ("OLD", "NEW", table))
         stored = [f"{mirror}.{name}" for name in self._stored[0]]
         at_old, at_new, live_old, live_new, live_stored, same_key = (
@@ -196,11 +233,11 @@ class _Mirror:
             )
         )
         exists = f"EXISTS (SELECT 1 FROM {table} WHERE"
-        stale = f"NOT {exists} {live_stored} AND {self._equal(table, mirror)})"
+        stale = f"NOT {exists} {live_stored} AND {equal(table, mirror)})"
         # `current` tests whether the watched table still has the row as this write left it. It is
         # false if another trigger or a foreign key action has changed the row again. The trigger of
         # that second write has then already copied the row to the mirror.
-        current = f"{exists} {live_new} AND {self._equal(table, 'NEW')})"
+        current = f"{exists} {live_new} AND {equal(table, 'NEW')})"
         # This selects the mirror row that an UPDATE changes in place. It selects nothing if the
         # update changed the key and another row now has the old key.
         source = f"{at_old} AND {current} AND ({same_key} OR NOT {exists} {live_old}))"
@@ -253,36 +290,10 @@ class _Mirror:
                 # If the update changed nothing and the mirror lacks the row, do not copy the row.
                 # An outer statement, whose trigger made this update, added the row. The outbox's
                 # trigger for that statement has yet to run.
-                f"{copy} AND NOT ({same_key} AND {self._equal('OLD', 'NEW')})",
+                f"{copy} AND NOT ({same_key} AND {equal('OLD', 'NEW')})",
             ],
             "delete": [f"DELETE FROM {mirror} WHERE {rows}" for rows in deleted],
         }
-
-    def _equal(self, left: str, right: str) -> str:
-        """Return a condition that compares all columns of two rows, ignoring their collations."""
-        names = list(map(identifier, self._columns))
-        return (
-            f"({', '.join(f'{left}.{name} COLLATE BINARY' for name in names)}) IS "
-            f"({', '.join(f'{right}.{name}' for name in names)})"
-        )
-
-    def _body(self, event: str) -> str:
-        """Return a SQL expression for the JSON body of the outbox item that reports one change.
-
-        `event` is the kind of change to the mirror, which is the outbox's copy of the watched
-        table.
-        """
-        rows = {"row": "OLD" if event == "delete" else "NEW"}
-        if event == "update":
-            rows["old"] = "OLD"
-        fields = "".join(
-            f""","{name}":{{' || {_json_members(row, self._columns)} || '}}"""
-            for name, row in rows.items()
-        )
-        # Bodies must be UTF-8, but a cast to BLOB uses the database's encoding. If that is not
-        # UTF-8, store the body as TEXT instead, and let the relay encode it as UTF-8.
-        kind = "BLOB" if text(self._database.read("PRAGMA encoding")[0][0]) == "UTF-8" else "TEXT"
-        return f"""CAST('{{"op":"{event}","table":"{self._table}"{fields}}}' AS {kind})"""
 
     def _guards(self) -> list[str]:
         """Return statements that abort a write if a schema change could hide it from the outbox.
@@ -321,6 +332,33 @@ class _Mirror:
             f"AND tbl_name = '{table}' COLLATE NOCASE AND ({' OR '.join(skips)}) "
             f"AND ({' OR '.join(after)})",
         ]
+
+
+def _equal(columns: list[str], left: str, right: str) -> str:
+    """Return a condition that compares the columns of two rows, ignoring their collations."""
+    names = list(map(identifier, columns))
+    return (
+        f"({', '.join(f'{left}.{name} COLLATE BINARY' for name in names)}) IS "
+        f"({', '.join(f'{right}.{name}' for name in names)})"
+    )
+
+
+def _body(database: Database, table: str, event: str, columns: dict[str, list[str]]) -> str:
+    """Return a SQL expression for the JSON body of the outbox item that reports one change.
+
+    `event` is "insert", "update" or "delete". `columns` lists the columns of the rows OLD and NEW.
+    """
+    rows = {"row": "OLD" if event == "delete" else "NEW"}
+    if event == "update":
+        rows["old"] = "OLD"
+    fields = "".join(
+        f""","{name}":{{' || {_json_members(row, columns[row])} || '}}"""
+        for name, row in rows.items()
+    )
+    # Bodies must be UTF-8, but a cast to BLOB uses the database's encoding. If that is not UTF-8,
+    # store the body as TEXT instead, and let the relay encode it as UTF-8.
+    kind = "BLOB" if text(database.read("PRAGMA encoding")[0][0]) == "UTF-8" else "TEXT"
+    return f"""CAST('{{"op":"{event}","table":"{table}"{fields}}}' AS {kind})"""
 
 
 def _match(key: _Key, left: list[str], right: list[str]) -> str:
@@ -421,7 +459,9 @@ def _without_sort_order(database: Database, table: str, term: str) -> str:
     if order := _SORT_ORDER.search(term):
         try:
             database.read(f'SELECT ({term}) FROM main."{table}" WHERE 0')
-        except sqlite3.OperationalError:
+        except Exception as error:
+            if not isinstance(driver_error(error), sqlite3.OperationalError):
+                raise
             return term[: order.start()]
     return term
 

@@ -175,8 +175,52 @@ def test_django_replaces_a_connection_that_only_the_inbox_saw_fail(run: Run) -> 
         with q.consumer() as consumer, Inbox(connection, consumer) as inbox:
             in_thread(lambda: connection.cursor().execute(
                 "SELECT pg_terminate_backend(%s, 60000)", [pid]))
-            for _ in range(3):
+            for _ in range(2):
                 close_old_connections()
-                with contextlib.suppress(connection.Database.OperationalError):
+                with contextlib.suppress(django.db.OperationalError):
                     result = [inbox.prune()]
     """) == [None]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("engine", ["sqlite", "postgres"])
+def test_an_inbox_detects_a_missing_counter_table_through_djangos_exceptions(run: Run) -> None:
+    assert run("""
+        from mpqueue.inbox import DatabaseRolledBack
+
+        q.put_many([1, 2])
+        with q.consumer() as consumer, contextlib.suppress(DatabaseRolledBack):
+            inbox = Inbox(connection, consumer)
+            for item in consumer.drain():
+                with inbox.once(item):
+                    Sale.objects.create(number=item.value)
+                connection.cursor().execute("DROP TABLE mpqueue_inbox_commit_counters")
+        result = sales(), len(q)
+    """) == [[1], 1]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("engine", ["sqlite"])
+def test_watch_recovers_the_changes_made_after_a_migration(run: Run) -> None:
+    error, changes = run("""
+        try:
+            with transaction.atomic():
+                Outbox(connection)
+        except TransactionError as failure:
+            error = str(failure)
+        Sale.objects.create(number=1)
+        Outbox(connection).watch("shop_sale")
+        (field := models.IntegerField(default=0)).contribute_to_class(Sale, "added")
+        with connection.schema_editor() as editor:
+            editor.add_field(Sale, field)
+        Sale.objects.create(number=2)
+        Sale.objects.filter(number=1).delete()
+        Outbox(connection).watch("shop_sale")
+        rows = connection.cursor().execute("SELECT body FROM mpqueue_outbox ORDER BY id")
+        result = error, [json.loads(body) for (body,) in rows]
+    """)
+    assert "mpqueue_outbox does not exist" in error
+    assert [(each["op"], each["row"]["number"]) for each in changes] == [
+        ("delete", 1),
+        ("insert", 2),
+    ]

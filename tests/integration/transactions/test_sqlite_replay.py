@@ -245,14 +245,43 @@ def test_a_newer_trigger_cannot_skip_the_outbox(action: str) -> None:
         assert table.run("INSERT INTO t (a) VALUES (2)") == ["insert"]
 
 
-def test_a_migration_can_rebuild_the_table() -> None:
+def test_a_migration_can_rebuild_the_table(caplog: pytest.LogCaptureFixture) -> None:
     with watched("(a UNIQUE, b, c)", "INSERT INTO t (rowid, a) VALUES (5, 1)") as table:
         table.source.executescript(
             "CREATE TABLE u (a UNIQUE, b, c); INSERT INTO u SELECT * FROM t; DROP TABLE t; "
             "ALTER TABLE u RENAME TO t"
         )
         assert table.run("watch") == []
+        assert "Check whether any program wrote to the table" in caplog.text
         assert table.run("REPLACE INTO t VALUES (1, 2, 3)") == ["delete", "insert"]
+
+
+ROWS = st.dictionaries(st.sampled_from("12345"), st.sampled_from([1, "x", "X", None]))
+
+
+@settings(max_examples=size(40, full=1000), deadline=None, database=None)
+@given(ROWS, ROWS, st.sampled_from(["INTEGER PRIMARY KEY", "TEXT PRIMARY KEY"]))
+def test_watch_reports_what_changed_while_a_rebuilt_table_had_no_triggers(
+    before: dict[str, Any], after: dict[str, Any], key: str
+) -> None:
+    with contextlib.closing(sqlite3.connect(":memory:", isolation_level=None)) as db:
+        outbox = Outbox(db, allow_weak=True)
+        for rows, column in (before, "dropped"), (after, "added"):
+            db.execute("DROP TABLE IF EXISTS t")
+            db.execute(f"CREATE TABLE t (a {key}, b COLLATE NOCASE, {column} DEFAULT 0)")
+            db.executemany("INSERT INTO t (a, b) VALUES (?, ?)", rows.items())
+            outbox.watch("t")
+        changes = [json.loads(body) for (body,) in db.execute("SELECT body FROM mpqueue_outbox")]
+    replica = before.copy()
+    for change in changes:
+        row, old = change["row"], change.get("old", change["row"])
+        if change["op"] != "insert":
+            assert (replica.pop(str(old["a"])), old["dropped"]) == (old["b"], 0)
+        if change["op"] != "delete":
+            replica[str(row["a"])] = row["b"]
+            assert row["added"] == 0
+    assert replica == after
+    assert len(changes) == len(dict(before.items() ^ after.items()))
 
 
 @pytest.mark.parametrize("schema", SCHEMAS[:4] + SCHEMAS[5:8])
