@@ -157,8 +157,8 @@ class Outbox:
 
         - After ALTER TABLE or CREATE UNIQUE INDEX in SQLite, writes to the table fail.
         - After the table is recreated or gets a PostgreSQL inheritance child, the relay fails.
-          This method then logs a warning. For a SQLite table with a primary key, it also adds an
-          item for each row that was inserted, deleted or updated in the meantime.
+          This method then logs a warning. For a SQLite table whose primary key is unchanged, it
+          also adds an item for each row that was inserted, deleted or updated in the meantime.
         - After a partition is added, the relay logs a warning.
 
         In SQLite, this method stores a copy of the table, from which the triggers learn which rows
@@ -188,11 +188,11 @@ class Outbox:
             recreated -= self._without_triggers()
         for name in sorted(recreated):
             log.warn(
-                "outbox %s: the table %s had no triggers between its creation and this call of "
-                "watch(), so changes in that period were not captured. %s",
+                "outbox %s: the table %s lacked the outbox's triggers, probably since a migration, "
+                "so changes may have been missed. %s",
                 self._table,
                 name,
-                "watch() has added an item for each row that differs, except in new columns"
+                "Items were added for those changes, except for any in new or renamed columns"
                 if missed
                 else "Check whether any program wrote to the table",
             )

@@ -69,6 +69,8 @@ class Database(Protocol):
 
     connection: Any
     """The driver connection on which the next statement will run."""
+    is_for_tests: bool
+    """Whether this is a test runner's in-memory database, which is not expected to be durable."""
     kind: str
     """Either "sqlite" or "postgres"."""
     lock_wait_ms: int
@@ -190,7 +192,7 @@ def index_name(table: str, columns: str) -> str:
 def require_durable(database: Database, allow_weak: bool) -> bool:
     """Return whether commits are durable. If not, raise WeakDurability unless `allow_weak`."""
     settings, weakness = database.settings()
-    if weakness and not allow_weak:
+    if weakness and not (allow_weak or database.is_for_tests):
         raise WeakDurability(
             f"the database can lose a commit in a power cut: {weakness}, or pass "
             "allow_weak=True to accept the risk",

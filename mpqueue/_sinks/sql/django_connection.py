@@ -60,6 +60,11 @@ class DjangoConnection:
     def _wrapper(self) -> Any:
         return loaded("django.db.connections")[self._alias]
 
+    @property
+    def is_for_tests(self) -> bool:
+        """Implement `Database.is_for_tests`, by recognizing the name that Django's runner uses."""
+        return str(self._wrapper.settings_dict["NAME"]).startswith("file:memorydb_")
+
     def _current(self) -> Database:
         wrapper = self._wrapper
         wrapper.ensure_connection()
@@ -74,7 +79,8 @@ class DjangoConnection:
         if self._wrapper.in_atomic_block:
             raise TransactionError(
                 f"the database {self._alias!r} is already in an atomic() block; make this call "
-                "outside of that block"
+                "outside of that block. In a migration, set atomic = False. In a test, use "
+                "TransactionTestCase"
             )
         with self._wrapper.wrap_database_errors:
             self._current().require_idle()

@@ -114,6 +114,7 @@ def warn_if_missing(database: Database, table: str) -> None:
     if not found:
         log.warn(
             "outbox %s: the table does not exist, so the relay is creating it. If the application "
-            "has already created its outbox, check the relay's table name and database",
+            "has already created its outbox, check the relay's table name and database. If a "
+            "migration has dropped the table, any rows that were not yet relayed are lost",
             table,
         )

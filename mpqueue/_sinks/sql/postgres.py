@@ -37,6 +37,7 @@ _tagged: weakref.WeakKeyDictionary[Any, object] = weakref.WeakKeyDictionary()
 class Postgres:
     """The adapter for psycopg 3, with or without autocommit."""
 
+    is_for_tests = False
     kind = "postgres"
     lock_wait_ms = 0
 

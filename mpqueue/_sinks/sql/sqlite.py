@@ -85,6 +85,7 @@ class Sqlite:
     With autocommit=False a transaction is always open. It counts as idle until it has written.
     """
 
+    is_for_tests = False
     kind = "sqlite"
     lock_wait_ms = 0
     _relay_lock: descriptors.Descriptor | None = None
@@ -288,12 +289,21 @@ class Sqlite:
 
     def create(self, table: str, *statements: str) -> str:
         """Implement `Database.create`."""
-        query = "SELECT 1 FROM main.sqlite_master WHERE type = 'table' AND name = ?"
-        if not self.read(query, [table]):
+        if not self._exists(table):
             with self.transaction():
                 for statement in statements:
                     self.run(statement)
         return self.table(table)
+
+    def _exists(self, table: str) -> bool:
+        # Avoid reading the database in the application's transaction. Once a transaction has read,
+        # its first write fails at once instead of waiting for another writer. EXPLAIN reads only
+        # the schema, which does not have that effect.
+        if self.connection.in_transaction and not self._always_open:
+            with contextlib.suppress(sqlite3.OperationalError):
+                return bool(self._query(f"EXPLAIN SELECT 1 FROM {self.table(table)}"))
+        query = "SELECT 1 FROM main.sqlite_master WHERE type = 'table' AND name = ?"
+        return bool(self.read(query, [table]))
 
     def address(self) -> str:
         """Implement `Database.address`."""

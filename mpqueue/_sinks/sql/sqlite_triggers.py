@@ -84,7 +84,7 @@ def missed_changes(database: Database, outbox: str, table: str) -> list[str]:
 
     Run them before the result of `statements()`, which replaces that mirror. Rows are matched by
     primary key and compared in the columns that both tables have. The result is empty if the table
-    has no primary key, or if the mirror lacks one of the key's columns.
+    has no primary key, or if a column of the key is new or has another type or collation.
     """
     mirror, query = f"{outbox}_{table}_mirror", "SELECT name, pk FROM pragma_table_xinfo(?, 'main')"
     # mpqueue's own columns follow the table's, and the first of them is the mirror's primary key.
@@ -94,6 +94,8 @@ def missed_changes(database: Database, outbox: str, table: str) -> list[str]:
     key = [name for name in new if new[name]]
     if not key or not set(key).issubset(old):
         return []
+    if _column_definitions(database, mirror, key) != _column_definitions(database, table, key):
+        return []  # SQLite could not use an index to match the rows, and would take quadratic time.
     before, after = f'main."{mirror}" AS OLD', f'main."{table}" AS NEW'
     same_key = " AND ".join(f"OLD.{name} = NEW.{name}" for name in map(identifier, key))
     changed = f"NOT {_equal([name for name in old if name in new], 'OLD', 'NEW')}"
@@ -433,7 +435,7 @@ def _column_definitions(database: Database, table: str, columns: list[str]) -> s
         """SELECT printf('"%w" %s COLLATE "%w"', part.name, type, coll) """
         "FROM pragma_table_xinfo('mpqueue_affinities', 'main') "
         "JOIN pragma_index_xinfo('mpqueue_collations', 'main') AS part USING (cid) "
-        "WHERE key ORDER BY cid"
+        "WHERE key ORDER BY seqno"
     )
     database.run("DROP TABLE main.mpqueue_affinities")
     database.run("DROP INDEX main.mpqueue_collations")
@@ -481,10 +483,23 @@ def _json_members(row: str, columns: list[str]) -> str:
     value = f"{row}.{identifier(columns[0])}"
     return (
         f"('{name}:' || CASE typeof({value}) WHEN 'blob' THEN json_quote(hex({value})) "
-        # Print 20 digits. SQLite's float formatting is inexact, so the usual 17 digits do not
-        # preserve values with large exponents.
-        f"WHEN 'real' THEN replace(printf('%!.20g', {value}), 'Inf', '9e999') "
+        f"WHEN 'real' THEN {_json_float(value)} "
         # Appending '' turns the result of a JSON function into plain text. Otherwise json_quote()
         # would leave it unquoted.
         f"WHEN 'text' THEN json_quote({value} || '') ELSE json_quote({value}) END)"
     )
+
+
+def _json_float(value: str) -> str:
+    """Return a SQLite expression that formats a float as a JSON number, without changing its value.
+
+    A float that stands for a short decimal, such as the price 19.99, is printed as that decimal.
+    Other floats get 20 digits. SQLite's formatting is inexact, so the usual 17 digits would not
+    preserve values with large exponents.
+    """
+    # Test for a short decimal by arithmetic, because SQLite's parsing of floats is inexact too. The
+    # quotient of two exact integers is correctly rounded, so it equals what a JSON parser returns.
+    scale = f"CAST('1e' || (15 - length(CAST(abs({value}) AS INTEGER))) AS REAL)"
+    is_short = f"abs({value}) < 1e15 AND round({value} * {scale}) / {scale} = {value}"
+    digits = f"CASE WHEN {is_short} THEN '%!.15g' ELSE '%!.20g' END"
+    return f"replace(printf({digits}, {value}), 'Inf', '9e999')"

@@ -224,3 +224,36 @@ def test_watch_recovers_the_changes_made_after_a_migration(run: Run) -> None:
         ("delete", 1),
         ("insert", 2),
     ]
+
+
+@pytest.mark.parametrize("engine", ["sqlite"])
+def test_a_view_can_construct_an_outbox_while_another_request_writes(run: Run) -> None:
+    assert run("""
+        Outbox(connection)
+        connection.close()  # The next connection has not read the schema yet.
+        with transaction.atomic():
+            outbox = Outbox(connection)
+            in_thread(lambda: Sale.objects.create(number=1))
+            outbox.add(b"2")
+            Sale.objects.create(number=2)
+        result = sales()
+    """) == [1, 2]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("engine", ["sqlite"])
+def test_only_the_test_runners_database_may_be_in_memory(run: Run) -> None:
+    assert run("""
+        from mpqueue.outbox import WeakDurability
+
+        def is_accepted():
+            with contextlib.suppress(WeakDurability):
+                return bool(Outbox(connection))
+            return False
+
+        connection.close()
+        connection.settings_dict["NAME"] = ":memory:"
+        result = [is_accepted()]
+        connection.creation.create_test_db(verbosity=0)
+        result.append(is_accepted())
+    """) == [False, True]

@@ -498,7 +498,7 @@ def test_the_relay_fails_for_a_new_postgres_table(
     assert len(_relayed(postgres, q)) == 1
     assert caplog.text.count("call Outbox.watch() again") == 1
     outbox.watch("t")
-    assert caplog.text.count("changes in that period were not captured") == 1
+    assert caplog.text.count("changes may have been missed") == 1
 
 
 def test_changes_to_inheritance_children_are_captured_once(

@@ -5,6 +5,7 @@ import json
 import re
 import sqlite3
 from collections.abc import Iterator
+from decimal import Decimal
 from typing import Any
 
 import pytest
@@ -282,6 +283,33 @@ def test_watch_reports_what_changed_while_a_rebuilt_table_had_no_triggers(
             assert row["added"] == 0
     assert replica == after
     assert len(changes) == len(dict(before.items() ^ after.items()))
+
+
+@pytest.mark.parametrize("key", ["INTEGER", "TEXT", "INTEGER COLLATE NOCASE"])
+def test_watching_a_rebuilt_table_does_not_take_quadratic_time(key: str) -> None:
+    def cost(rows: int) -> int:
+        values = ", ".join(f"({n}, 0, 0)" for n in range(rows))
+        steps: list[None] = []
+        with watched("(a INTEGER PRIMARY KEY, b, c)", f"INSERT INTO t VALUES {values}") as table:
+            table.source.executescript(
+                f"CREATE TABLE u (a {key} PRIMARY KEY, b, c); INSERT INTO u SELECT * FROM t; "
+                "DROP TABLE t; ALTER TABLE u RENAME TO t"
+            )
+            table.source.set_progress_handler(lambda: steps.append(None), 100)
+            Outbox(table.source, allow_weak=True).watch("t")
+        return len(steps)
+
+    assert cost(1000) < 12 * cost(100)
+
+
+@settings(max_examples=size(20, full=1000), deadline=None, database=None)
+@given(st.lists(st.tuples(st.integers(1 - 10**15, 10**15 - 1), st.integers(-14, 0)), min_size=20))
+def test_a_decimal_of_up_to_15_digits_is_captured_exactly(parts: list[tuple[int, int]]) -> None:
+    numbers = [Decimal("19.99"), *(Decimal(digits).scaleb(exponent) for digits, exponent in parts)]
+    with watched("(a DECIMAL, b, c)") as table:
+        table.source.executemany("INSERT INTO t (a) VALUES (?)", [[float(x)] for x in numbers])
+        bodies = table.source.execute("SELECT body FROM mpqueue_outbox ORDER BY id")
+        assert [json.loads(body, parse_float=Decimal)["row"]["a"] for (body,) in bodies] == numbers
 
 
 @pytest.mark.parametrize("schema", SCHEMAS[:4] + SCHEMAS[5:8])
