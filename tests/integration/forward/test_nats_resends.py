@@ -191,6 +191,21 @@ def test_items_that_were_found_after_a_gap_are_counted_if_they_are_lost_later(
 
 
 @ONE_SERVER
+@pytest.mark.parametrize("gone", [GAP, range(1, 4)], ids=["in the middle", "at the start"])
+def test_a_gap_that_was_counted_does_not_stop_the_forwarder_again(
+    nats: Nats, small: mpqueue.Queue, forward_once: ForwardOnce, gone: range
+) -> None:
+    restart_without(nats, *gone)
+    with mock.patch("mpqueue.forward.history.missing_records", return_value=()):
+        assert f"at most {len(gone)} lost" in forward_once(nats.url, "--acked=resend", code=5)
+    restart_without(nats, nats.call(lambda js: js.publish("mpq.other", b"")).seq)
+    assert "0 resent, 0 lost" in forward_once(nats.url)
+    restart_without(nats, 700)
+    assert "has a gap after item 699" in forward_once(nats.url, code=7)
+    assert "at most 1 lost" in forward_once(nats.url, "--acked=resend", code=5)
+
+
+@ONE_SERVER
 def test_a_rollback_that_reopens_a_gap_counts_only_the_items_that_the_stream_lacks(
     small: mpqueue.Queue, nats: Nats, forward_once: ForwardOnce
 ) -> None:
