@@ -110,6 +110,7 @@ class Reconciler:
         # that report with --acked, because `_decide()` would otherwise have raised.
         self.prober.questions = outcome.questions._replace(doubt=0)
         for each in outcome.doubted:
+            self._retract(ledger.between(*each))  # `_apply()` ignores the weakened spans.
             file.apply(ledger.weaken(*each, Kind.PRESUMED))
         self._enforce_strict(outcome.loss)
         found = self._mark_server(found)
@@ -768,15 +769,21 @@ class Reconciler:
         """
         self._enforce_strict(change)
         change, file = self._diagnose(change), self._file
-        removed = [span for span in self.ledger.removed_by(change) if span.kind == Kind.SENT]
-        file.retract([(span.first - 1, span.last) for span in removed])
+        retracted = self._retract(self.ledger.removed_by(change))
         file.apply(change)
         self.report = self.report.counting(change)
         if change.lost:
             self._permitted = (0, 0)
             file.save(reconciliation.count_lost(file.state, self.ledger, change.lost))
             file.sync()
-        return bool(removed)
+        return retracted
+
+    def _retract(self, spans: Sequence[Span]) -> bool:
+        """Remember which of `spans` were certainly sent, and return whether there are any."""
+        # Omit the other kinds, because a copy of this queue may have sent those records.
+        ranges = [(span.first - 1, span.last) for span in spans if span.kind == Kind.SENT]
+        self._file.retract(ranges)
+        return bool(ranges)
 
     def _describe_loss(self, lost: int, exact: bool, resendable: int = 0) -> str:
         exact &= self._offset_is_exact

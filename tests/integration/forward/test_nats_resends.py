@@ -205,6 +205,26 @@ def test_a_gap_that_was_counted_does_not_stop_the_forwarder_again(
     assert "at most 1 lost" in forward_once(nats.url, "--acked=resend", code=5)
 
 
+def count_gap_and_fail_over(nats: Nats, forward_once: ForwardOnce, gone: Iterable[int]) -> None:
+    """Count GAP as lost, and imitate a failover to a replica that lacks only the items `gone`."""
+    nats.snapshot()
+    restart_without(nats, *GAP)
+    assert "at most 60 lost" in forward_once(nats.url, "--acked=resend", code=5)
+    assert "0 resent, 0 lost" in forward_once(nats.url)
+    nats.roll_back()
+    restart_without(nats, *gone)
+
+
+@ONE_SERVER
+def test_a_gap_is_counted_if_it_follows_counted_items_that_have_returned(
+    nats: Nats, small: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    count_gap_and_fail_over(nats, forward_once, [GAP.stop, GAP.stop + 1])
+    assert "lacks up to 2 items: 461 to 462" in forward_once(nats.url, code=7)
+    assert "at most 2 lost" in forward_once(nats.url, "--acked=resend", code=5)
+    assert "0 resent, 0 lost" in forward_once(nats.url)
+
+
 @ONE_SERVER
 def test_a_rollback_that_reopens_a_gap_counts_only_the_items_that_the_stream_lacks(
     small: mpqueue.Queue, nats: Nats, forward_once: ForwardOnce
