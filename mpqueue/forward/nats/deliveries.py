@@ -89,8 +89,8 @@ class DeliveryCheck:
             before: The counters that the last completed check saved.
             saved: The receipt at the start of this check.
             seen: The signs of a loss that this check has found so far.
-            changed: Whether the stream's total of removed messages differs from that in the
-                receipt, and the queue has sent messages to the stream.
+            changed: Whether the stream's removed messages differ from those that the receipt
+                describes, and the queue has sent messages to the stream.
             first_check: Whether this is the first check after a connection or a restore. The
                 subject may then end with part of an interrupted batch.
         """

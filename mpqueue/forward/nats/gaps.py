@@ -325,7 +325,7 @@ class GapSearch:
             list_deleted: Calls `Removals.deleted()`.
             readers_remove: Whether the stream removes messages when they are acked.
             elected: Whether the leader may have changed or restarted since the last check.
-            changed: Whether the total of removals differs from that in the receipt.
+            changed: Whether the removed messages may differ from those that the receipt describes.
         """
         saved, seen, last, undone = self.saved, self.seen, self.last, self.repair_was_undone
         if seen.corrupt:

@@ -11,11 +11,24 @@ only if its length agrees with the stream's counters.
 """
 
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from mpqueue import _native
+from mpqueue.forward.nats.reads import parse_info
+from mpqueue.forward.nats.receipt import Receipt, count_removed, hash_removed
 
 _DELETED_MAX = 1 << 20  # The sink does not request a list of removed messages longer than this.
+
+
+class Tally(NamedTuple):
+    """A summary of a stream's removed messages. The fields have the same meaning in `Receipt`."""
+
+    removed: int = 0
+    digest: int = 0
+
+    def differs(self, saved: Receipt) -> bool:
+        """Return whether the removed messages differ from those that a receipt describes."""
+        return self.removed != saved.removed or saved.digest not in (0, self.digest)
 
 
 class Removals:
@@ -29,6 +42,26 @@ class Removals:
         self._describe = describe
         self._lost: list[int] = []
         self._listed: set[int] | None = None
+        self._digest = 0  # A hash of the list in the latest call of `update()`.
+        self.tally = Tally()  # The result of the latest call of `read()`.
+
+    async def read(self, subject: str, state: Any, saved: Receipt) -> Any:
+        """Update `tally`, and return the stream's raw description with the subject's message count.
+
+        The lists are requested again only if they no longer match the receipt `saved`. The caller
+        must have called `read_lost()` on this connection, because the leader may have changed.
+        """
+        changed = Tally(count_removed(state), self._digest).differs(saved)
+        while True:
+            listing = changed and can_list(state)
+            raw = await self._describe(subjects_filter=subject, deleted_details=listing)
+            state = parse_info(raw).state
+            # If the response lists newly lost messages, its counters may omit them. Ask again.
+            if changed and self.update(raw["state"] if listing else {}, state):
+                continue
+            self.tally = Tally(count_removed(state), self._digest)
+            if changed or not (changed := self.tally.differs(saved)):
+                return raw
 
     async def read_lost(self, state: Any) -> bool:
         """Read the list of lost messages, and return whether it has changed."""
@@ -40,7 +73,8 @@ class Removals:
         `details` is the "state" field of a STREAM.INFO response that includes both lists. The
         caller passes an empty dict if the lists were too long to request.
         """
-        self._listed = _deleted(details, state)[1]
+        first, self._listed = _deleted(details, state)
+        self._digest = hash_removed(first, self.gaps())
         if not details or (lost := sorted(_lost(details))) == self._lost:
             return False
         self._lost = lost

@@ -10,9 +10,9 @@ After a restart or another event that can lose messages (see `nats.evidence`), t
 choose whether to resend, unless one of these facts shows that nothing was lost:
 
 - `undrained` is false, so readers had already removed all confirmed messages.
-- `removed` is unchanged, so no message has disappeared. This fact proves nothing if the stream was
-  copied, renumbered or rolled back, because the server does not count the messages that are lost in
-  those ways.
+- `removed` and `digest` are unchanged, so no message has disappeared. This fact proves nothing if
+  the stream was copied, renumbered or rolled back, because the server does not count the messages
+  that are lost in those ways.
 - The subject has an unbroken chain from the queue's first message (see `nats.chain`).
 
 After a power cut on the queue's machine, the saved receipt can be older than the last confirmed
@@ -47,6 +47,7 @@ SEQ_MAX = (1 << 45) - 1
 """The highest stream sequence number that fits in a receipt."""
 
 _CREATED_BITS, _SERVER_BITS, _OFFSET_BITS = 32, 24, 16
+_DIGEST_BITS = 22  # With more bits, the state file's header might not fit in one sector.
 _SERVERS = 3
 # In a cluster's receipt, this many low bits of each server id's hash are replaced with a part of
 # the hash of the stream's settings.
@@ -63,6 +64,7 @@ _WIDTHS = (
     1,
     23,
     _OFFSET_BITS,
+    _DIGEST_BITS,
 )
 
 
@@ -98,6 +100,11 @@ class Receipt(NamedTuple):
     """A hash of the last confirmed item's offset (its epoch and sequence number).
 
     Older mpqueue versions saved 0 here if `undrained` was true.
+    """
+    digest: int = 0
+    """A hash of the removed messages' sequence numbers, or 0 if an older version saved the receipt.
+
+    Two replicas can lack equally many but different messages, which `removed` does not reveal.
     """
 
     @property
@@ -233,6 +240,15 @@ def hash_servers(ids: Sequence[str], settings: int = 0) -> int:
 def hash_offset(offset: Offset) -> int:
     """Return a nonzero 16-bit hash of an item's (epoch, seq). Nearby items get different hashes."""
     return sum(offset) % ((1 << _OFFSET_BITS) - 15) + 1
+
+
+def hash_removed(first: int, deleted: Sequence[int] | None) -> int:
+    """Return the value of `Receipt.digest`, which is nonzero.
+
+    `first` is the stream's first sequence number. `deleted` has the sorted numbers of the later
+    removed messages, or is None if they are unknown.
+    """
+    return _hash(f"{max(1, first)} {deleted}", _DIGEST_BITS)
 
 
 def _hash(text: str, bits: int) -> int:

@@ -42,7 +42,6 @@ from mpqueue.forward.nats.readback import ReadBacks
 from mpqueue.forward.nats.reads import parse_info
 from mpqueue.forward.nats.receipt import (
     Receipt,
-    count_removed,
     find_displacement,
     for_stream,
     hash_created,
@@ -93,8 +92,7 @@ class NatsSubject(BaseSink):
         self._leader = ""  # The name and election time of the stream's leader on this connection.
         self._running: Servers
         self._limits: dict[str, int] = {}
-        self._removed = 0  # The stream's total of removed messages, modulo REMOVED_MODULUS.
-        self._stored = 0  # The number of messages in the subject when `_removed` was read.
+        self._stored = 0  # The number of messages in the subject when its removals were read.
         self._rollout = Rollout(options)
         self._removals = losses.Removals(self._describe)
         self._baselines: dict[str, Baseline] = {}  # The counters at the last check, by subject.
@@ -364,8 +362,9 @@ class NatsSubject(BaseSink):
         reordered = 0 < seq == self._reordered
         running = hash_servers(self._running.ids, self._rollout.completed)
         repaired = repairing or reordered or Receipt.unpack(self.receipt).repaired
-        fields = repaired, reordered, self._created, running, repairing, self._removed
-        return Receipt(seq, True, *fields, hash_offset(offset)).pack()
+        removed, digest = self._removals.tally
+        fields = repaired, reordered, self._created, running, repairing, removed
+        return Receipt(seq, True, *fields, hash_offset(offset), digest).pack()
 
     def _evidence(self) -> Evidence:
         """Collect the signs of a message loss that are known without asking the server."""
@@ -512,27 +511,13 @@ class NatsSubject(BaseSink):
     def _has_consumers(self) -> bool:
         return bool(self._state.consumer_count > (1 if self._running.marker else 0))
 
-    async def _read_removals(self, saved: Receipt) -> None:
-        """Read the stream's counters, its removed messages and the subject's message count."""
-        changed = count_removed(self._state) != saved.removed
-        while True:
-            listing = changed and losses.can_list(self._state)
-            raw = await self._describe(subjects_filter=self._subject, deleted_details=listing)
-            self._state, self._times = parse_info(raw).state, retention.message_times(raw)
-            self._removed = count_removed(self._state)
-            self._stored = (raw["state"].get("subjects") or {}).get(self._subject, 0)
-            if changed:
-                # If the response lists newly lost messages, its counters may omit them. Ask again.
-                if not self._removals.update(raw["state"] if listing else {}, self._state):
-                    return
-            elif not (changed := self._removed != saved.removed):
-                return
-
     async def _examine_removals(self, saved: Receipt, seen: Evidence) -> Baseline:
         """Record in `seen` how messages were removed. Return the counters for the next check."""
         before, leader = self._baselines[self._subject], self._running.ids[:1]
-        await self._read_removals(saved)
-        changed, lost = self._removed != saved.removed, self._removals.hash_lost(leader)
+        raw = await self._removals.read(self._subject, self._state, saved)
+        self._state, self._times = parse_info(raw).state, retention.message_times(raw)
+        self._stored = (raw["state"].get("subjects") or {}).get(self._subject, 0)
+        changed, lost = self._removals.tally.differs(saved), self._removals.hash_lost(leader)
         seen.lost = changed and lost != before.lost and self._removals.has_lost(before.first_seq)
         # An interrupted first batch leaves messages in the subject, although none is confirmed.
         seen.has_sent = bool(saved.created and (self._confirmed or await self._messages.last()))
@@ -681,11 +666,14 @@ class NatsSubject(BaseSink):
         elif restarted or seen.unconfirmed_suspect:
             due = await search.among_unconfirmed(self._confirmed)
         list_deleted = partial(self._removals.deleted, self._state)
+        # Without a list of removed messages, only a search can show that a new leader lacks others.
+        new_leader = self._clustered and not saved.has_leader(self._running.ids[:1])
+        unverified = new_leader and self._removals.gaps() is None
         gap = await search.among_all(
             list_deleted,
             readers_remove=self._readers_remove,
             elected=restarted and self._baselines[self._subject].leader != self._leader,
-            changed=self._removed != saved.removed,
+            changed=unverified or self._removals.tally.differs(saved),
         )
         rolled_back = found < seen.confirmed or self.receipt < 0
         if self.receipt != NO_EVIDENCE and not (gap or due):

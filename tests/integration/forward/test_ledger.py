@@ -338,7 +338,7 @@ def test_the_largest_state_fits_in_a_sector() -> None:
     epochs = dict.fromkeys(("epoch", "offered_epoch", "origin", "running", "reboot"), 10**16 - 1)
     rest = {"queue": "0" * 32, "sink": "0" * 16, "name": "n" * 64, "size": 10**8}
     rest["in_doubt"] = 99_999
-    rest |= {"since": 0, "receipt": -(2**192)}  # The forwarder resets `since` before it saves.
+    rest |= {"since": 0, "receipt": -(2**216)}  # The forwarder resets `since` before it saves.
     state = State(**{**counts, **epochs, **rest, "offered_time": 1798251194.0755923})
     for each in (state, state._replace(receipt=~state.receipt)):
         assert sector_record.unpack(each.pack(), _decode) == each

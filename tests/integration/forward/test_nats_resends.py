@@ -225,6 +225,28 @@ def test_a_gap_is_counted_if_it_follows_counted_items_that_have_returned(
     assert "0 resent, 0 lost" in forward_once(nats.url)
 
 
+@pytest.mark.parametrize("first", [1, 801], ids=["at the start", "in the middle"])
+@pytest.mark.parametrize("listed", [True, False], ids=["listed", "too many to list"])
+@ONE_SERVER
+@pytest.mark.usefixtures("clustered")
+def test_a_leader_that_lacks_equally_many_but_different_messages_is_noticed(
+    nats: Nats,
+    small: mpqueue.Queue,
+    forward_once: ForwardOnce,
+    monkeypatch: pytest.MonkeyPatch,
+    first: int,
+    listed: bool,
+) -> None:
+    if not listed:
+        monkeypatch.setattr("mpqueue.forward.nats.losses._DELETED_MAX", -1)
+    count_gap_and_fail_over(nats, forward_once, range(first, first + len(GAP)))
+    assert f"lacks up to 60 items: {first} to {first + 59}" in forward_once(nats.url, code=7)
+    with mock.patch("mpqueue.forward.history.missing_records", return_value=()):
+        assert "at most 60 lost" in forward_once(nats.url, "--acked=resend", code=5)
+    restart_without(nats)
+    assert "0 resent, 0 lost" in forward_once(nats.url)
+
+
 @ONE_SERVER
 def test_a_rollback_that_reopens_a_gap_counts_only_the_items_that_the_stream_lacks(
     small: mpqueue.Queue, nats: Nats, forward_once: ForwardOnce
