@@ -183,7 +183,8 @@ class Outbox:
             missed = []
             if is_sqlite and table.lower() in map(str.lower, recreated):
                 missed = sqlite_triggers.missed_changes(self._database, self._name, table)
-            for statement in missed + statements:
+            recovered = sum(map(self._database.run, missed))
+            for statement in statements:
                 self._database.run(statement)
             recreated -= self._without_triggers()
         for name in sorted(recreated):
@@ -192,7 +193,7 @@ class Outbox:
                 "so changes may have been missed. %s",
                 self._table,
                 name,
-                "Items were added for those changes, except for any in new or renamed columns"
+                f"Recovered {count(recovered, 'change')} without checking new or renamed columns"
                 if missed
                 else "Check whether any program wrote to the table",
             )

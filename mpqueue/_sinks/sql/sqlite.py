@@ -296,10 +296,11 @@ class Sqlite:
         return self.table(table)
 
     def _exists(self, table: str) -> bool:
-        # Avoid reading the database in the application's transaction. Once a transaction has read,
-        # its first write fails at once instead of waiting for another writer. EXPLAIN reads only
-        # the schema, which does not have that effect.
-        if self.connection.in_transaction and not self._always_open:
+        # The application's transaction must stay as it is, so use EXPLAIN, which reads only the
+        # schema. A query would make the transaction's first write fail instead of waiting for
+        # another writer. With autocommit=False, read() would also end the transaction, and SQLite
+        # could then no longer detect a conflict with what the application has read.
+        if self.connection.in_transaction:
             with contextlib.suppress(sqlite3.OperationalError):
                 return bool(self._query(f"EXPLAIN SELECT 1 FROM {self.table(table)}"))
         query = "SELECT 1 FROM main.sqlite_master WHERE type = 'table' AND name = ?"

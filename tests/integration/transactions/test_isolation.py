@@ -1,6 +1,7 @@
-"""The inbox and the relay work at PostgreSQL's stricter isolation levels."""
+"""The inbox and the outbox respect the isolation level of the application's transactions."""
 
 import contextlib
+import sqlite3
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -142,3 +143,17 @@ def test_the_error_after_a_role_change_gives_a_remedy_that_works(
             connection.execute("SET LOCAL ROLE pg_monitor")
             connection.execute("SET LOCAL ROLE NONE")
     assert len(q) == 0
+
+
+def test_constructing_an_outbox_keeps_the_snapshot_of_a_sqlite_transaction(tmp_path: Path) -> None:
+    with (
+        contextlib.closing(sqlite3.connect(tmp_path / "db", autocommit=True)) as other,
+        contextlib.closing(sqlite3.connect(tmp_path / "db", autocommit=False)) as db,
+    ):
+        other.executescript("PRAGMA journal_mode=WAL; CREATE TABLE account AS SELECT 0 AS balance")
+        Outbox(other)
+        [(balance,)] = db.execute("SELECT balance FROM account")
+        Outbox(db)
+        other.execute("UPDATE account SET balance = balance + 1")
+        with pytest.raises(sqlite3.OperationalError, match="locked"):
+            db.execute("UPDATE account SET balance = ?", [balance + 1])
