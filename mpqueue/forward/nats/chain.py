@@ -68,22 +68,18 @@ class Link(NamedTuple):
 NextLink = Callable[[int], Awaitable[Link | None]]
 """A function that returns the subject's first message at or after a sequence number."""
 
-Settled = Callable[[Offset, Offset], bool]
-"""A function that returns whether the items in (after, until] need no resend and no loss count."""
-
 
 async def find_break(
     next_link: NextLink,
     tip: tuple[Offset, int],
     holes: Sequence[int] | None = None,
     until: Offset = (0, 0),
-    settled: Settled = lambda after, until: False,
 ) -> tuple[Offset, int] | None:
     """Return the last message before the first gap after `tip`, or None if there is no gap.
 
     Each message names its predecessor, so a missing predecessor reveals a gap. A gap that resent
-    messages have filled is ignored, and so is a gap for which `settled` returns true. `tip` and the
-    result each identify a message by its queue offset and stream sequence number.
+    messages have filled is ignored. `tip` and the result each identify a message by its queue
+    offset and stream sequence number.
 
     If `holes` is given, it lists the start of each range of removed messages, in order, and only
     those places are searched. If `holes` is None, all messages are read, and a gap is also reported
@@ -101,7 +97,7 @@ async def find_break(
             break
         seq = link.seq
         heapq.heappush(detached, link)
-        while detached and (detached[0].after <= tip[0] or settled(tip[0], detached[0].after)):
+        while detached and detached[0].after <= tip[0]:
             link = heapq.heappop(detached)
             tip = max(tip, (link.offset, link.seq))
     return tip if detached or (holes is None and tip[0] < until) else None

@@ -181,16 +181,6 @@ class GapSearch:
         displaced = self.seen.suspect and bool(self.seen.displaced)
         return self.repair_was_undone or self.receipt == NO_EVIDENCE or displaced
 
-    def _is_settled(self, after: Offset, until: Offset) -> bool:
-        """Return whether the items in (after, until] can be missing without any new loss.
-
-        An item that is counted as lost leaves the ledger, but the next message still names it as
-        its predecessor. The ledger may be incomplete beyond the confirmed offset, for example after
-        a rollback of the queue, so a gap there is never settled.
-        """
-        is_covered = after[1] < until[1] and until <= self.seen.confirmed
-        return is_covered and not self.source.count_possible(after[1], until[1])
-
     async def list_missing(
         self,
         list_deleted: Callable[[], Awaitable[tuple[int, set[int] | None]]],
@@ -352,7 +342,6 @@ class GapSearch:
             reordered=read_all and not readers_remove,
             until=seen.confirmed if saved.reordered and last.seq >= saved.seq else NO_OFFSET,
             sent=self.source.sent,
-            settled=self._is_settled,
         )
         # If acks remove messages, the sink normally accepts a subject that ends before the last
         # confirmed message. A loss is suspected here, so treat the missing end as a gap.

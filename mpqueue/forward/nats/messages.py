@@ -25,7 +25,6 @@ from mpqueue.forward.nats.chain import (
     GAP_SEARCH_LIMIT,
     Link,
     NextLink,
-    Settled,
     find_break,
     last_between,
     list_breaks,
@@ -233,13 +232,7 @@ class Messages:
         return links, numbers, contiguous
 
     async def find_gap(
-        self,
-        deleted: set[int] | None,
-        whole: bool,
-        reordered: bool,
-        until: Offset,
-        sent: Sent,
-        settled: Settled,
+        self, deleted: set[int] | None, whole: bool, reordered: bool, until: Offset, sent: Sent
     ) -> tuple[Offset, int] | None:
         """Return the last message before the subject's first gap, or None if there is no gap.
 
@@ -252,20 +245,17 @@ class Messages:
                 searched for later in the stream too.
             until: If `deleted` is None, the offset that the messages must reach.
             sent: `Source.sent`. See `Link.corrected()`.
-            settled: A function that identifies the gaps to ignore.
         """
         read = partial(_read_corrected, sent)
-        search = partial(find_break, until=until, settled=settled)
         holes = _holes(deleted)
         while True:
             first = await read(self.next_link, 1)
-            at_start = first and (first.after == NO_OFFSET or settled(NO_OFFSET, first.after))
-            if whole and not at_start:
+            if whole and (first is None or first.after != NO_OFFSET):
                 if first and reordered:
-                    return await search(partial(read, self.scan()), (NO_OFFSET, 0))
+                    return await find_break(partial(read, self.scan()), (NO_OFFSET, 0), None, until)
                 return NO_OFFSET, 0
             next_link = partial(read, self.scan() if holes is None else self.next_link)
-            gap = first and await search(next_link, (first.offset, first.seq), holes)
+            gap = first and await find_break(next_link, (first.offset, first.seq), holes, until)
             # Accept the gap only if the message before it still exists. Otherwise a reader removed
             # the oldest messages during the search, so search again.
             if not gap or await self.get(seq=gap[1]):

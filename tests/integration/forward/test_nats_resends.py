@@ -190,21 +190,6 @@ def test_items_that_were_found_after_a_gap_are_counted_if_they_are_lost_later(
     assert len(missing(nats, small)) == 63
 
 
-@ONE_SERVER
-@pytest.mark.parametrize("gone", [GAP, range(1, 4)], ids=["in the middle", "at the start"])
-def test_a_gap_that_was_counted_does_not_stop_the_forwarder_again(
-    nats: Nats, small: mpqueue.Queue, forward_once: ForwardOnce, gone: range
-) -> None:
-    restart_without(nats, *gone)
-    with mock.patch("mpqueue.forward.history.missing_records", return_value=()):
-        assert f"at most {len(gone)} lost" in forward_once(nats.url, "--acked=resend", code=5)
-    restart_without(nats, nats.call(lambda js: js.publish("mpq.other", b"")).seq)
-    assert "0 resent, 0 lost" in forward_once(nats.url)
-    restart_without(nats, 700)
-    assert "has a gap after item 699" in forward_once(nats.url, code=7)
-    assert "at most 1 lost" in forward_once(nats.url, "--acked=resend", code=5)
-
-
 def count_gap_and_fail_over(nats: Nats, forward_once: ForwardOnce, gone: Iterable[int]) -> None:
     """Count GAP as lost, and imitate a failover to a replica that lacks only the items `gone`."""
     nats.snapshot()
@@ -244,7 +229,8 @@ def test_a_leader_that_lacks_equally_many_but_different_messages_is_noticed(
     with mock.patch("mpqueue.forward.history.missing_records", return_value=()):
         assert "at most 60 lost" in forward_once(nats.url, "--acked=resend", code=5)
     restart_without(nats)
-    assert "0 resent, 0 lost" in forward_once(nats.url)
+    # Without a list of removed messages, the forwarder cannot tell that the gap is the counted one.
+    forward_once(nats.url, code=0 if listed else 7)
 
 
 @ONE_SERVER
