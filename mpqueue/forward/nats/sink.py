@@ -694,6 +694,10 @@ class NatsSubject(BaseSink):
             gap, seen.leader_is_intact = AT_START, True
 
         resume_after = min(seen.confirmed, due[0]) if due else seen.confirmed
+        # If the queue has no record of sending anything, the gap is not in an interrupted batch.
+        # Using it as the sink offset would leave the later messages out of the new ledger.
+        if not (self._confirmed or due or any(self._source.offered)):
+            resume_after = found
         if gap and gap[0] < resume_after:
             self._scanning, until = True, min(found, due[0]) if due else found
             missing = await search.list_missing(list_deleted, until, self._readers_remove)

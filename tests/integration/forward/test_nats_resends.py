@@ -5,6 +5,7 @@ The forwarder's counts of resent and lost items agree with the contents of the s
 
 import itertools
 from collections.abc import Iterable, Iterator
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -305,3 +306,18 @@ def test_a_purge_during_a_resend_does_not_publish_placeholders(
         text = forward_once(nats.url, "--acked=resend", *NO_RETRY, code=5)
     assert "0 resent, at most 60 lost" in text
     assert count_messages(nats) == TOTAL
+
+
+@ONE_SERVER
+def test_a_purge_does_not_end_the_checks_of_older_items_after_the_ledger_was_deleted(
+    small: mpqueue.Queue, nats: Nats, forward_once: ForwardOnce
+) -> None:
+    nats.call(lambda js: js.purge_stream("mpq", seq=11))
+    forward_once(nats.url)
+    Path(small.path, "forward").unlink()
+    forward_once(nats.url, code=7)
+    forward_once(nats.url, "--acked=skip")
+    small.put(b"new")
+    forward_once(nats.url)
+    restart_without(nats, *GAP)
+    assert "401 to 460" in forward_once(nats.url, code=7)
