@@ -38,6 +38,7 @@ _WRAPPERS = (
     ("csv", "DictWriter", "writer"),
     ("tempfile", "_TemporaryFileWrapper", "file"),
     ("codecs", "StreamReaderWriter", "stream"),
+    ("tarfile", "TarFile", "fileobj"),
 )
 _ASYNC_WRAPPERS = (
     ("aiofiles.threadpool.binary", "AsyncBufferedIOBase", "_file"),

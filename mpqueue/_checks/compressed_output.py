@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Any
 
 from mpqueue._util import compressed, linux
+from mpqueue._util.loaded import loaded
 from mpqueue.exceptions import UnsettledItem
 
 
@@ -46,6 +47,8 @@ def write_check(value: Any) -> Callable[[], None]:
 
 
 def _binary_of(file: Any) -> Any:
+    if type(file) is loaded("tarfile.TarFile"):  # `buffered_output` flushes an uncompressed one.
+        return file.fileobj
     return file.buffer if type(file) is io.TextIOWrapper else file
 
 

@@ -7,7 +7,8 @@ transaction is already open, because psycopg then creates only a savepoint.
 
 `block_resources` and `task_resources` find the connections that the work uses. The ack is refused
 if one of them has uncommitted writes when the work ends. SQLite and PostgreSQL are supported,
-directly or through aiosqlite, SQLAlchemy, Django or peewee.
+directly or through aiosqlite, SQLAlchemy, Django or peewee. An asyncpg connection cannot be
+examined without awaiting, so it is checked only for a transaction that encloses the item.
 
 If other threads or tasks may share a psycopg connection, its open transaction could be theirs. The
 ack then waits briefly, and is allowed if that transaction is committed in the meantime.
@@ -42,11 +43,13 @@ _SQLITE = ("sqlite3.Connection",)
 _AIOSQLITE = ("aiosqlite.Connection",)
 _PSYCOPG = "psycopg.Connection", "psycopg.AsyncConnection"
 _POSTGRES = *_PSYCOPG, "psycopg2.extensions.connection"
+_ASYNCPG = ("asyncpg.Connection",)
+_ASYNCPG_POOLED = ("asyncpg.pool.PoolConnectionProxy",)
 _ENGINE_CONNECTION = ("sqlalchemy.engine.Connection",)
 _SESSION = ("sqlalchemy.orm.Session",)
 _ASYNC_SQLALCHEMY = "sqlalchemy.ext.asyncio.AsyncSession", "sqlalchemy.ext.asyncio.AsyncConnection"
 _CURSORS = "sqlite3.Cursor", "psycopg.Cursor", "psycopg.AsyncCursor", "psycopg2.extensions.cursor"
-_ASYNC = *_AIOSQLITE, "psycopg.AsyncConnection", *_ASYNC_SQLALCHEMY
+_ASYNC = *_AIOSQLITE, "psycopg.AsyncConnection", *_ASYNCPG, *_ASYNCPG_POOLED, *_ASYNC_SQLALCHEMY
 _PEEWEE = "peewee.Database", "peewee.DatabaseProxy"
 _COPY = "psycopg.Copy", "psycopg.AsyncCopy"
 _DATABASES = _SQLITE + _POSTGRES + _ASYNC + _ENGINE_CONNECTION + _SESSION + _PEEWEE + _COPY
@@ -233,6 +236,13 @@ def commit_check(
         for each, changes in found:
             if _keeps_writes(each, changes, exempt, run_tasks):
                 raise _refusal(each, in_inbox=bool(exempt))
+            if id(each) in required_ids and _in_asyncpg_transaction(each):
+                raise UnsettledItem(
+                    "the item was entered inside an asyncpg transaction that is still open, so an "
+                    "ack could lose the work. Nothing was acked. Begin the transaction inside the "
+                    "`with item:` block. To commit several items together, call ack_many() after "
+                    "the commit. If the transaction only reads, call item.ack() in the block"
+                )
         forget()
 
     # If the work calls ack() itself, check() never runs, and the work may leave uncommitted writes
@@ -299,6 +309,16 @@ def pauses(run_tasks: RunTasks | None, may_sleep: bool) -> Iterator[None]:
         yield
 
 
+def _in_asyncpg_transaction(database: Any) -> bool:
+    """Return whether a connection or session has an open transaction in the asyncpg driver."""
+    if _is_instance(database, _SESSION):
+        return any(map(_in_asyncpg_transaction, connections_of_session(database)))
+    if _is_instance(database, _ENGINE_CONNECTION):
+        usable = database.in_transaction() and not database.invalidated
+        return usable and _in_asyncpg_transaction(driver_of(database.connection))
+    return _is_instance(database, _ASYNCPG) and database.is_in_transaction()
+
+
 def _is_instance(value: object, classes: tuple[str, ...]) -> bool:
     """Like isinstance(), but take the classes by name and import nothing."""
     kind: Any = type(value)
@@ -323,14 +343,16 @@ def _django_atomic() -> object:
 def _databases_of(value: object) -> list[Any]:
     """Return the connections or sessions that `value` stands for in a `with` statement.
 
-    A connection or session stands for itself, except that an asynchronous one from SQLAlchemy
-    stands for the synchronous object that it wraps. Django's `atomic` stands for the Django
-    connections that are in an atomic block. A peewee database stands for its connection while a
-    transaction is open. For any other value, the result is empty.
+    A connection or session stands for itself, except that SQLAlchemy's asynchronous objects and
+    asyncpg's pooled connections stand for the objects that they wrap. Django's `atomic` stands for
+    the Django connections that are in an atomic block. A peewee database stands for its connection
+    while a transaction is open. For any other value, the result is empty.
     """
     if _is_instance(value, _ASYNC_SQLALCHEMY):
         wrapped = getattr(value, "sync_session", None) or getattr(value, "sync_connection", None)
         return _databases_of(wrapped)
+    if _is_instance(value, _ASYNCPG_POOLED):
+        return _databases_of(getattr(value, "_con", None))
     if callable(value) and value is _django_atomic():
         if loaded("django.VERSION") < (4, 1):  # Older versions lack `initialized_only`.
             return []

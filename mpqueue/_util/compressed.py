@@ -33,10 +33,10 @@ def descriptor_of(file: Any) -> int | None:
 
 
 def was_opened_by_path(file: Any) -> bool:
-    """Return whether a compressed file or zip archive has opened its underlying file itself."""
-    # The attributes belong to gzip, to bz2 and lzma, to zstd, and to zipfile.
+    """Return whether a compressed file or archive has opened its underlying file itself."""
+    # The attributes belong to gzip, to bz2 and lzma, to zstd, to zipfile, and to a tar stream.
     owns = any(getattr(file, name, None) for name in ("myfileobj", "_closefp", "_close_fp"))
-    return owns or not getattr(file, "_filePassed", True)
+    return owns or not all(getattr(file, name, True) for name in ("_filePassed", "_extfileobj"))
 
 
 def position(file: Any) -> float:

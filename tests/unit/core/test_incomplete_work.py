@@ -9,6 +9,7 @@ import lzma
 import os
 import pickle
 import sys
+import tarfile
 import tempfile
 import zipfile
 from collections.abc import Iterator
@@ -50,6 +51,36 @@ def test_an_open_archive_prevents_the_ack(q: Any, tmp_path: Path) -> None:
         with refusal("zip file"), item:
             archive.writestr("name", item.value)
     assert len(q) == 1
+
+
+@pytest.mark.parametrize("mode", ["w:gz", "w:xz", "w|", "w|gz"])
+def test_a_compressed_or_streamed_tar_file_prevents_the_ack(
+    q: Any, tmp_path: Path, mode: Any
+) -> None:
+    with tarfile.open(str(tmp_path / "out"), mode) as archive, q.consumer() as consumer:
+        item = consumer.reserve()
+        with refusal("out', which is incomplete until it is closed"), item:
+            archive.addfile(tarfile.TarInfo("member"))
+    assert len(q) == 1
+
+
+def test_an_uncompressed_tar_file_is_flushed_before_the_ack(q: Any, tmp_path: Path) -> None:
+    with tarfile.open(tmp_path / "out", "w") as archive, q.consumer() as consumer:
+        item = consumer.reserve()
+        with item:
+            archive.addfile(tarfile.TarInfo("member"))
+        with tarfile.open(tmp_path / "out") as written:
+            assert (written.getnames(), len(q)) == (["member"], 0)
+
+
+def test_a_tar_file_that_is_only_read_allows_the_ack(q: Any, tmp_path: Path) -> None:
+    with tarfile.open(tmp_path / "in", "w:gz") as archive:
+        archive.add(__file__, "member")
+    with tarfile.open(tmp_path / "in") as archive, q.consumer() as consumer:
+        item = consumer.reserve()
+        with item:
+            archive.extract("member", tmp_path)
+    assert len(q) == 0
 
 
 def test_a_file_for_one_item_must_be_closed_before_the_ack(q: Any, tmp_path: Path) -> None:
