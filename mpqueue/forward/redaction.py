@@ -50,11 +50,12 @@ def secrets_in(url: str) -> set[str]:
 
 
 def hosts_with_tokens(url: str) -> set[str]:
-    """Return the hosts in a NATS server list that lack their own login and begin with a token.
+    """Return the hosts in a NATS server list that have no login, but begin with another's.
 
-    Such a host may be valid, but it may also be TOKEN@HOST without the @.
+    Such a host may be valid, but it may also be TOKEN@HOST or USER:PASSWORD@HOST without the
+    delimiters.
     """
-    tokens = tuple(re.findall(r"://([^/:]+):?@", url))
+    tokens = tuple(map("".join, re.findall(r"://([^/:]+):?([^/]*)@", url)))
     hosts = re.findall(r"(?:://|,\s*)(?![^/]*@|\w+://)([^/:,\s]+)", url)
     return {host for host in hosts if host.startswith(tokens)}
 

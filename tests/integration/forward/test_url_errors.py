@@ -247,12 +247,12 @@ def test_a_nats_host_may_begin_with_the_token_of_another_server(
         assert "1 sent" in forward_once(f"nats://{token}@127.0.0.2:1,{server.url}", "--create")
 
 
-@pytest.mark.parametrize("token", ["xyzzy", "Xyzzy-hunter"])
+@pytest.mark.parametrize("token", ["xyzzy", "Xyzzy-hunter", "me:xyzzy"])
 def test_a_token_without_its_at_sign_in_a_list_of_nats_urls_is_not_shown(
     open_queue: OpenQueue, capfd: pytest.CaptureFixture[str], token: str
 ) -> None:
     for server in run_server("nats"):
-        mistyped = f"nats://{token}127.0.0.1:2"
+        mistyped = f"nats://{token.replace(':', '')}127.0.0.1:2"
         for address, code in (server.url.removeprefix("nats://"), 0), ("127.0.0.1:1", 74):
             url = f"nats://{token}@{address},{mistyped}"
             assert main(["forward", open_queue().path, url, "--check", "--create"]) == code
