@@ -225,6 +225,7 @@ def _run_jobs(
             # Drop the result now. If it is the last reference to an unclosed file, Python closes
             # the file here, and a write error fails this job.
             result = None
+            stray_errors.collect_returned_coroutines()
             stray_errors.collect_kept_tasks()
             files.flush()
             if subprocesses.discarded:
@@ -241,6 +242,7 @@ def _run_jobs(
                 raise
             del stray_errors.thread_failures[earlier_failures:]
             result = None
+            stray_errors.collect_returned_coroutines()
             stray_errors.collect_kept_tasks()
             report = _report(position, error)
             # If an earlier job left the database connection unusable, retry this job in a new

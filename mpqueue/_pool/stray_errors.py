@@ -13,6 +13,7 @@ This module adds these errors to the list `errors`, which the worker checks afte
 
 import contextlib
 import errno
+import functools
 import gc
 import logging
 import re
@@ -20,9 +21,11 @@ import sys
 import threading
 import traceback
 import warnings
+from concurrent.futures import Future
 from types import CellType, CoroutineType
 from typing import Any
 
+from mpqueue._pool import job
 from mpqueue._pool.import_hooks import after_import
 
 _CANCELED = "<canceled>."
@@ -45,6 +48,9 @@ thread_failures: list[str] = []
 
 The worker reports the first one when it exits.
 """
+
+# The coroutines that executor calls have returned during the running job.
+_returned: list[Any] = []
 
 
 def install() -> None:
@@ -79,6 +85,33 @@ def install() -> None:
     logging.getLogger("asyncio").addFilter(_on_log_record)
     after_import("asyncio", lambda module: _register_tasks(module.BaseEventLoop))
     after_import("uvloop", lambda module: _register_tasks(module.Loop))
+    set_result = Future.set_result
+
+    @functools.wraps(set_result)
+    def record_result(self: Future[Any], result: object) -> None:
+        if type(result) is CoroutineType and job.running is not None:
+            _returned.append(result)
+        set_result(self, result)
+
+    Future.set_result = record_result  # type: ignore[method-assign]
+
+
+def collect_returned_coroutines() -> None:
+    """Add an error to `errors` for each unawaited coroutine that an executor call has returned.
+
+    Python warns about such a coroutine only when it is freed. The executor's thread may keep it
+    until after the job has ended, so the warning could come too late, or fail the next job.
+    """
+    while _returned:
+        each = _returned.pop()
+        if _is_unstarted(each) and not each.__qualname__.startswith(_CANCELED):
+            errors.append(
+                RuntimeWarning(
+                    f"coroutine {each.__qualname__!r} was never awaited; an executor does not run "
+                    "an `async def` function, so await the function directly"
+                )
+            )
+            each.__qualname__ = _CANCELED + each.__qualname__  # Do not report it a second time.
 
 
 def allow_cancellation(task: Any, coroutine: object) -> None:
@@ -114,8 +147,11 @@ def _unstarted_in(owner: object) -> list[Any]:
     """Return the unstarted coroutines in the variables of a coroutine or a finished frame."""
     values = gc.get_referents(owner)
     values += gc.get_referents(*[each for each in values if type(each) is CellType])
-    found = [each for each in values if type(each) is CoroutineType]
-    return [each for each in found if not (each.cr_suspended or each.cr_running) and each.cr_frame]
+    return [each for each in values if type(each) is CoroutineType and _is_unstarted(each)]
+
+
+def _is_unstarted(coroutine: Any) -> bool:
+    return not (coroutine.cr_suspended or coroutine.cr_running) and coroutine.cr_frame is not None
 
 
 def collect_write_error(error: object, path: object = None, *, certain: bool = False) -> None:

@@ -248,6 +248,22 @@ def test_errors_that_python_only_prints_fail_the_job(rig: Rig) -> None:
         assert reason in rig.dead()[index].last_failure
 
 
+def test_a_coroutine_from_an_executor_fails_only_its_own_job(rig: Rig) -> None:
+    # An executor's thread can keep a result until after the job. Simulate that with `kept`.
+    kept: list[object] = []
+
+    async def handle(value: list[str]) -> None:
+        kept.clear()
+        if value[2] == "unawaited":
+            kept.append(await asyncio.to_thread(asyncio.sleep, 0))
+        else:
+            await (await asyncio.to_thread(asyncio.sleep, 0))
+
+    rig.put("unawaited", "awaited")
+    assert run(rig, handle).done == 1
+    assert "an executor does not run an `async def` function" in rig.dead()[0].last_failure
+
+
 def test_errors_in_other_loops_and_in_executors_fail_the_job(rig: Rig) -> None:
     async def start_task() -> None:
         await asyncio.wait([asyncio.create_task(fail())])
