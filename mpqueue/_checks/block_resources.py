@@ -50,6 +50,7 @@ class _Block:
     used: resources.Resources | None = None
     files: set[str] | None = None  # The names that may refer to buffered files.
     archives: list[str] = field(default_factory=list)  # The names of compressed files to check.
+    sessions: list[str] | None = None  # The names of the SQLAlchemy objects that the block uses.
     has_databases: bool = True
     private: set[str] | None = None  # The names that may refer to private connections.
     # The names that may refer to a connection when the block ends. A name that has no value yet is
@@ -67,8 +68,8 @@ class _Block:
 
     @cached_property
     def variables(self) -> set[str]:
-        """The variables that the block refers to."""
-        return {node.id for node in ast.walk(self.node) if isinstance(node, ast.Name)}
+        """The variables and dotted names that the block refers to."""
+        return set(map(source.dotted_name, ast.walk(self.node)))
 
 
 def watch_resources(frame: FrameType) -> None:
@@ -108,9 +109,9 @@ def watch_resources(frame: FrameType) -> None:
         actions.insert(0, partial(buffered_output.flush_in_caller, frame.f_code, files))
     for name in block.archives:
         file = source.look_up(frame, name)
-        # Another thread or task could write to the file, unless the block itself refers to it.
-        is_own = name in block.variables or late_commit.is_sequential()
-        if is_own and compressed_output.is_checkable(file):
+        # Another thread or task could write to the file, unless the block's work refers to it.
+        is_own = name in block.variables or name in _used_by(frame, block).outputs
+        if (is_own or late_commit.is_sequential()) and compressed_output.is_checkable(file):
             actions.append(compressed_output.write_check(file))
     if _used_by(frame, block).imports:
         actions.append(partial(_check_imported, frame.f_code, blocks, line, block))
@@ -218,14 +219,13 @@ def _possible_files(frame: FrameType, block: _Block) -> set[str]:
 
 
 def _archives(frame: FrameType, block: _Block) -> list[str]:
-    """Return the names of the compressed files that `with` statements opened before the item.
-
-    The result is empty if the block decides about its output itself, by calling ack() or flush().
-    """
-    if block.may_ack or any(getattr(x, "attr", "") == "flush" for x in ast.walk(block.node)):
+    """Return the names of the compressed files that `block` may write to without flushing them."""
+    if block.may_ack:
         return []
+    used = _used_by(frame, block)
     names = block.opened.union(source.dotted_name(each.optional_vars) for each in block.node.items)
-    return [x for x in names if x and compressed_output.is_checkable(source.look_up(frame, x))]
+    names |= used.outputs | source.receivers_in(block.node)
+    return compressed_output.unflushed(frame, names, used.flushed)
 
 
 def _possible_databases(frame: FrameType, block: _Block) -> list[object]:
@@ -236,7 +236,11 @@ def _possible_databases(frame: FrameType, block: _Block) -> list[object]:
     """
     names = _used_by(frame, block).connections
     used = [late_commit.connection_of(source.look_up(frame, name)) for name in names]
-    return used + [source.look_up(frame, name) for name in dict.fromkeys(block.outer + block.inner)]
+    if block.sessions is None:
+        receivers = source.receivers_in(block.node)
+        block.sessions = [x for x in receivers if late_commit.is_session(source.look_up(frame, x))]
+    others = dict.fromkeys(block.outer + block.inner + block.sessions)
+    return used + [source.look_up(frame, name) for name in others]
 
 
 def _entered_before_item(frame: FrameType, block: _Block) -> list[object]:

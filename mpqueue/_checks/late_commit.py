@@ -88,6 +88,11 @@ def is_database(value: object) -> bool:
     return value is _django_atomic() or _is_instance(value, _DATABASES)
 
 
+def is_session(value: object) -> bool:
+    """Return whether `value` is a SQLAlchemy session or connection."""
+    return _is_instance(value, _SESSION + _ENGINE_CONNECTION + _ASYNC_SQLALCHEMY)
+
+
 def open_in_django() -> list[object]:
     """Return a list with Django's `atomic` if this thread is in an atomic block, or else []."""
     atomic, settings = _django_atomic(), loaded("django.conf.settings")
@@ -158,8 +163,8 @@ def connection_of(value: Any) -> object:
     """Return the SQLite or PostgreSQL connection that `value` is or is a cursor of.
 
     Return None for any other value, including SQLAlchemy's objects. SQLAlchemy begins transactions
-    implicitly, so its objects are checked for uncommitted writes only if a `with` statement refers
-    to them.
+    implicitly, so its objects are checked for uncommitted writes only if the work itself or a
+    `with` statement refers to them.
     """
     if _is_instance(value, _CURSORS):
         return value.connection

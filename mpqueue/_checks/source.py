@@ -134,6 +134,12 @@ def called_name(call: ast.Call) -> str:
     return getattr(call.func, "attr", "") or getattr(call.func, "id", "")
 
 
+def receivers_in(node: ast.AST) -> set[str]:
+    """Return the dotted names whose methods `node` calls, such as "self.db" for `self.db.add()`."""
+    methods = (each.func for each in ast.walk(node) if isinstance(each, ast.Call))
+    return {dotted_name(each.value) for each in methods if isinstance(each, ast.Attribute)} - {""}
+
+
 def look_up(frame: FrameType, name: str) -> object:
     """Return the value of a variable or dotted name in `frame`, or None if it has none.
 

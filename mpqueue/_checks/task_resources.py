@@ -12,7 +12,7 @@ from functools import partial
 from types import CodeType, FrameType
 from typing import NamedTuple
 
-from mpqueue._checks import buffered_output, late_commit, resources, source
+from mpqueue._checks import buffered_output, compressed_output, late_commit, resources, source
 from mpqueue._checks.code_cache import code_cache
 from mpqueue._checks.lazy_imports import PendingImport
 
@@ -35,12 +35,15 @@ class _Names(NamedTuple):
     """
 
     outputs: list[str]  # The names that the function writes to, as in `log.write()`.
-    # The names in the `with` statements around task_done() that may refer to databases.
+    # The names in the `with` statements around task_done() that may refer to databases, and the
+    # names of the SQLAlchemy objects that the work uses.
     entered: list[str]
     connections: list[str]  # The names on which the function executes SQL.
     # The names in the `with` statements around task_done() that may refer to files. They are
     # flushed even if no write to them was found in the source code.
     entered_files: list[str]
+    archives: list[str]  # The names that may refer to compressed files that the work writes to.
+    flushed: list[str]  # The names to remove from `archives`, because the work flushes them.
     imports: list[PendingImport]  # The lazy imports that may hide more files and connections.
 
 
@@ -79,7 +82,7 @@ def finish_work(frame: FrameType, is_last_item: bool) -> bool:
 
     Raises:
         OSError: A flush failed.
-        UnsettledItem: A connection has uncommitted writes.
+        UnsettledItem: A connection has uncommitted writes, or a compressed file is still open.
     """
     names = _names_of(frame)
     if any(map(PendingImport.is_complete, names.imports)):
@@ -94,6 +97,10 @@ def finish_work(frame: FrameType, is_last_item: bool) -> bool:
     if files := names.entered_files:
         files[:] = [each for each in files if buffered_output.is_file(source.look_up(frame, each))]
         buffered_output.flush(frame, files)
+    if archives := names.archives:
+        archives[:] = compressed_output.unflushed(frame, archives, names.flushed)
+        names.flushed.clear()
+        compressed_output.refuse_unfinished(source.look_up(frame, name) for name in archives)
     if names.entered or names.connections:
         owner, check, was_sequential = _commit_check.get()
         # If get() was called in another frame, such as that of a comprehension, begin_work()
@@ -123,17 +130,19 @@ def _find_names(frame: FrameType) -> _Names:
             function = source.definition(code)
             work = [loop for loop in _loops_in(function) if _task_queues(loop)] or [function]
             look_up, module = partial(source.look_up, frame), frame.f_globals.get("__name__")
-            outputs, connections, imports = resources.used_by(work, look_up, module)
+            outputs, connections, flushed, imports = resources.used_by(work, look_up, module)
             entered = sorted(_entered_in(function))
             imports.update(x for x in map(look_up, entered) if type(x) is PendingImport)
-            # If the function calls task_done() on several queues, uncommitted writes could belong
-            # to another queue's item, so check no connections.
+            # If the function calls task_done() on several queues, unfinished writes could belong
+            # to another queue's item, so check no connections or compressed files.
             if len(_task_queues(function)) > 1:
-                return _Names(sorted(outputs), [], [], entered, list(imports))
-            return _Names(
-                sorted(outputs), entered, sorted(connections), entered.copy(), list(imports)
-            )
-    return _Names([], [], [], [], [])
+                return _Names(sorted(outputs), [], [], entered, [], [], list(imports))
+            receivers = set().union(*map(source.receivers_in, work))
+            databases = entered + [x for x in receivers if late_commit.is_session(look_up(x))]
+            archives = outputs.union(entered, receivers)
+            fields = outputs, databases, connections, entered, archives, flushed
+            return _Names._make([*map(sorted, fields), list(imports)])
+    return _Names([], [], [], [], [], [], [])
 
 
 def _loops_in(node: ast.AST) -> Iterator[ast.AST]:

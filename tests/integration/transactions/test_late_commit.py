@@ -278,6 +278,42 @@ def test_an_inbox_commits_the_writes_of_its_block(
     assert run_python(f"import runpy; runpy.run_path({str(script)!r})") == "0 2\n"
 
 
+SESSION = """
+import contextlib, mpqueue, sqlalchemy as sa
+from sqlalchemy import orm
+
+session = orm.Session(sa.create_engine("sqlite:///" + {place!r}))
+INSERT = sa.text("INSERT INTO effects VALUES (1)")
+
+def block(q):
+    with q.consumer() as consumer, consumer.reserve():
+        session.execute(INSERT); {ending}
+
+def task_done(q):
+    q.get()
+    session.execute(INSERT); {ending}
+    q.task_done()
+
+for consume in block, task_done:
+    with mpqueue.Queue({directory!r} + "/" + consume.__name__) as q:
+        q.put(b"1")
+        with contextlib.suppress(mpqueue.UnsettledItem):
+            consume(q)
+        print(len(q))
+    session.rollback()
+session.bind.dispose()
+"""
+
+
+@pytest.mark.parametrize(("ending", "left"), [("pass", "1"), ("session.commit()", "0")])
+def test_a_session_is_checked_without_a_with_statement(
+    sqlite: Backend, run_python: RunPython, tmp_path: Path, ending: str, left: str
+) -> None:
+    program = SESSION.format(place=sqlite.place, directory=str(tmp_path), ending=ending)
+    (script := tmp_path / "program.py").write_text(program)
+    assert run_python(f"import runpy; runpy.run_path({str(script)!r})").split() == [left, left]
+
+
 INBOX = """
 import contextlib, sqlite3, mpqueue, sqlalchemy as sa
 from sqlalchemy import orm

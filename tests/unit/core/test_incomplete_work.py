@@ -15,6 +15,7 @@ import zipfile
 from collections.abc import Iterator
 from compression import zstd
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -80,6 +81,78 @@ def test_a_tar_file_that_is_only_read_allows_the_ack(q: Any, tmp_path: Path) -> 
         item = consumer.reserve()
         with item:
             archive.extract("member", tmp_path)
+    assert len(q) == 0
+
+
+def test_a_compressed_file_in_an_attribute_prevents_the_ack(q: Any, tmp_path: Path) -> None:
+    state = SimpleNamespace(file=gzip.open(tmp_path / "out", "wt"))
+    with q.consumer() as consumer:
+        item = consumer.reserve()
+        with refusal("gzip file"), item:
+            print(item.value, file=state.file)
+    state.file.close()
+    assert len(q) == 1
+
+
+class Output:
+    def __init__(self, path: Path) -> None:
+        self.file = gzip.open(path, "wb")
+
+    def add(self, data: bytes) -> None:
+        self.file.write(data)
+        sys.stdout.flush()
+
+    def add_and_flush(self, data: bytes) -> None:
+        self.add(data)
+        self.file.flush()
+
+
+def test_a_helper_must_flush_its_compressed_file(q: Any, tmp_path: Path) -> None:
+    output = Output(tmp_path / "out")
+    with q.consumer() as consumer:
+        item = consumer.reserve()
+        with refusal("gzip file"), item:
+            output.add(item.value)
+        item = consumer.reserve()
+        with item:
+            output.add_and_flush(item.value)
+    output.file.close()
+    assert len(q) == 0
+
+
+def test_task_done_requires_the_compressed_file_to_be_closed(q: Any, tmp_path: Path) -> None:
+    with gzip.open(tmp_path / "out", "wt") as file:
+        writer = csv.writer(file)
+        writer.writerow([q.get()])
+        with refusal("Close the file before calling task_done"):
+            q.task_done()
+    assert len(q) == 1
+    q.task_done()
+    assert len(q) == 0
+
+
+def test_task_done_checks_a_compressed_file_in_a_variable(q: Any, tmp_path: Path) -> None:
+    archive = zipfile.ZipFile(tmp_path / "out", "w")
+    archive.writestr("name", q.get())
+    with refusal("zip file"):
+        q.task_done()
+    archive.close()
+    assert len(q) == 1
+
+
+def test_task_done_allows_a_flushed_compressed_file(q: Any, tmp_path: Path) -> None:
+    with gzip.open(tmp_path / "out", "wb") as file:
+        file.write(q.get())
+        file.flush()
+        q.task_done()
+    assert len(q) == 0
+
+
+def test_task_done_allows_an_empty_compressed_file(q: Any, tmp_path: Path) -> None:
+    with gzip.open(tmp_path / "summary", "wb") as file:
+        q.get()
+        q.task_done()
+        file.write(b"1 item")
     assert len(q) == 0
 
 
