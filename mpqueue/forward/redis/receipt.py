@@ -27,10 +27,10 @@ shows that this may have happened. Once the new stream has a higher last ID than
 old stream can be recognized by its last ID, so the run ID is no longer saved.
 """
 
-_SIZE = 24
 # _TAG is a prefix that distinguishes a Redis receipt from those of other sinks. _FIELD_BYTES has
 # the encoded size of each field of `Receipt`.
 _TAG, _FIELD_BYTES = b"r4", (6, 5, 5, 2, 2, 2)
+_SIZE = sum(_FIELD_BYTES)
 _DISTANCE_MAX = (1 << 40) - 1
 
 
@@ -71,9 +71,10 @@ class Receipt(NamedTuple):
         The forwarder saves `~receipt` if the sink lacks the last confirmed record (see
         `ledger.invalidated()`). That negative value decodes to the same fields.
         """
-        data = BytesIO(max(receipt, ~receipt).to_bytes(_SIZE))
-        if data.read(len(_TAG)) != _TAG:
+        tag, fields = divmod(max(receipt, ~receipt), 1 << 8 * _SIZE)
+        if tag != int.from_bytes(_TAG):
             return cls()
+        data = BytesIO(fields.to_bytes(_SIZE))
         saved = cls(*(int.from_bytes(data.read(size)) for size in _FIELD_BYTES))
         return saved._replace(trimmed=saved.seq - saved.trimmed)
 
