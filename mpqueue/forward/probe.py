@@ -26,6 +26,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from copy import copy
 from functools import partial
+from itertools import product
 from typing import Any, NamedTuple
 
 from mpqueue import _native
@@ -43,6 +44,7 @@ from mpqueue._model.forwarding.bases import (
     depart,
     end_of,
     skip_until,
+    watch_original,
     without_skips,
 )
 from mpqueue._model.forwarding.destination import Plan, Switch, after_restore, unconfirmed
@@ -183,6 +185,8 @@ class Prober:
         watches += tuple(self._watch_forgotten(state))
         watched = [self._check_watch(found, watch) for watch in watches]
         saved, bases, gaps = self._check_bases(state, found.bases)
+        # Check these after the bases, for which --acked skip may have accepted a replaced table.
+        watched += [self._check_watch(found, watch) for watch in self._watch_originals(state)]
         # If --acked skip has just told the forwarder to stop checking one of the queue's former
         # names, also drop every `Watch` (another kind of checked range) under that name.
         abandoned = _places(found.bases) - _places(saved)
@@ -438,13 +442,14 @@ class Prober:
         # name, so that the error can also report any of them that the sink has lost.
         return Probe(state, (), gaps=self._check_bases(plan.state, plan.bases)[2], unused=True)
 
-    def _look_up(self, uuid: str, state: State) -> Position:
+    def _look_up(self, uuid: str, state: State, name: str = "") -> Position:
         """Return the position of the sink's last record under the queue UUID `uuid`, or 0.
 
-        A missing stream or table is an error only for the queue's current UUID.
+        A nonempty `name` replaces `state.name`. A missing stream or table is an error only for the
+        queue's current UUID.
         """
         try:
-            return position_of(self._open(uuid, unconfirmed(state)))
+            return position_of(self._open(uuid, unconfirmed(state), former_name=name))
         except SinkUnavailable as error:
             if uuid == self._queue.uuid or not _is_deleted(error):
                 raise
@@ -484,6 +489,21 @@ class Prober:
             # items.
             after = position_of((epoch, offset_of(after)[1]))
         return [Watch(after, last, records, state.sink, uuid, before.name)]
+
+    def _watch_originals(self, state: State) -> Iterator[Watch]:
+        """After a restore, yield watches for the records that were sent since the backup.
+
+        The restored queue lacks most of those records, so the sink may have the only copies.
+        """
+        before, after = self._file.state, self._ledger.confirmed
+        if before.origin >= state.origin or self._sink._shared_with_backups:
+            return
+        names = dict.fromkeys(filter(None, (before.name, state.name)))
+        for (uuid, epoch), name in product(self._run.offsets.ancestors, names):
+            # `_check_bases()` reports a refusal if the original is known to have used this sink.
+            with suppress(SinkRefused):
+                if epoch >= before.origin and (last := self._look_up(uuid, state, name)) > after:
+                    yield watch_original(after, last, epoch, state.sink, uuid, name)
 
     def _departures(self) -> Departures:
         """Return the saved `Base` ranges of each destination used so far, including the last run's.

@@ -16,6 +16,8 @@ from mpqueue._model.forwarding.ledger import (
     Span,
     count_possible,
     invalidated,
+    offset_of,
+    position_of,
 )
 
 
@@ -63,8 +65,8 @@ class Watch(NamedTuple):
     removed from the ledger. However, the sink still has them under "a", and the operator may rely
     on those copies. The forwarder therefore reports a loss if the copies disappear.
 
-    After the queue is rolled back to a snapshot, a `Watch` also covers the records that were sent
-    under a former name after the snapshot, which the ledger no longer lists.
+    A `Watch` also covers records that the ledger has never listed, because they were sent after the
+    snapshot or backup from which the queue was restored.
     """
 
     after: Position
@@ -74,6 +76,8 @@ class Watch(NamedTuple):
     uuid: str
     name: str
     receipt: int = 0  # The sink's data for detecting a loss, as of the last check of this range.
+    # If nonzero, this queue and the one with `uuid` give the later positions to different items.
+    shared_until: Position = 0
 
     def unlisted(self, ledger: Ledger, sink: Position, after: Position, until: Position) -> int:
         """Return an upper bound on this range's records in (after, until] that the ledger lacks.
@@ -84,7 +88,7 @@ class Watch(NamedTuple):
         absent from the ledger, because it does not show which of its items were resent.
         """
         watched = Span(self.after + 1, self.until, self.records).clip(after, until)
-        spans = ledger.between(after, until)
+        spans = ledger.between(after, max(after, min(until, self.shared_until or until)))
         listed = (span for span in spans if span.kind != Kind.SUMMARY or span.last > sink)
         return max(0, count_possible(watched) - count_possible(listed))
 
@@ -261,6 +265,18 @@ def watches_for(ledger: Ledger, bases: Bases, after: Position, sink: str) -> lis
             place = sink, base.uuid, base.name
             watches.append(Watch(start, base.position, records, *place, base.receipt))
     return watches
+
+
+def watch_original(
+    after: Position, last: Position, last_epoch: int, sink: str, uuid: str, name: str
+) -> Watch:
+    """Return a `Watch` for the records that a queue sent after the backup of it was taken.
+
+    The backup had confirmed the records up to `after`, and its epoch was `last_epoch`. `last` is
+    the position of the sink's last record under the original queue's `uuid` and `name`.
+    """
+    records = count_possible(Span(after + 1, last, offset_of(last)[1]).clip(after, last))
+    return Watch(after, last, records, sink, uuid, name, 0, position_of((last_epoch + 1, 0)))
 
 
 def without_skips(bases: Bases) -> Bases:

@@ -340,7 +340,7 @@ def parse_journal(journal: bytes) -> tuple[list[_Entry], int]:
         elif "left" in entry:
             entries.append(LastReceipt(*entry["left"]))
         elif "watches" in entry:
-            entries.append([*map(Watch._make, entry["watches"])])
+            entries.append([Watch(*each) for each in entry["watches"]])
         elif "departures" in entry:
             rows = entry["departures"]
             entries.append({tuple(key): tuple(map(Base._make, bases)) for key, bases in rows})

@@ -72,9 +72,9 @@ _NOT_IN_BACKUP = (
 )
 _ROLLED_BACK = "the loss was found before the queue was rolled back to a snapshot"
 _RECOUNTED = (
-    "this includes items that an earlier run counted as lost, or that were put after the snapshot "
-    "to which the queue was rolled back. The sink had them under a former name or UUID, but may no "
-    "longer have them there"
+    "the sink had these items under a former name or UUID of the queue, but may no longer have "
+    "them there. The queue cannot resend them: either an earlier run counted them as lost, or they "
+    "were put after the backup or snapshot from which the queue was restored"
 )
 _OVERTAKEN = (
     "the items cannot be inserted before the sink's later items; if the queue retains them, pass "

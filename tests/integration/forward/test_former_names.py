@@ -11,12 +11,12 @@ from unittest import mock
 import pytest
 
 import mpqueue
-from brokers import Nats, Redis
+from brokers import Broker, Nats, Redis
 from conftest import OpenQueue
-from forward_rig import ForwardOnce, broker, forward_once
+from forward_rig import ForwardOnce, bodies, broker, forward_once, run_server
 from mpqueue._core.forward_state import StateFile
-from mpqueue._model.forwarding.bases import Base
-from mpqueue._model.forwarding.ledger import position_of
+from mpqueue._model.forwarding.bases import Base, watch_original
+from mpqueue._model.forwarding.ledger import Ledger, Span, position_of
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkRefused, SinkUnavailable, open_sink
 from mpqueue.forward.postgres import sink as postgres_sink
@@ -425,3 +425,50 @@ def test_retain_is_not_blamed_for_items_that_later_ones_have_overtaken(
     with broker.client() as client:
         client.delete(f"mpq:a:{q.uuid}")
     assert "cannot be inserted before" in forward_once(broker.url, "--acked=resend", code=5)
+
+
+@pytest.mark.parametrize("sent_before_backup", [False, True])
+def test_a_restored_queue_notices_the_loss_of_items_that_were_put_after_its_backup(
+    broker: Broker,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    tmp_path: Path,
+    sent_before_backup: bool,
+) -> None:
+    q, copy = open_queue(), tmp_path / "copy"
+    q.put(b"before")
+    if sent_before_backup:
+        forward_once(broker.url, *broker.extra)
+    mpqueue.backup(q.path, copy)
+    forward_once(broker.url, *broker.extra)
+    broker.snapshot()
+    q.put_many([b"after"] * 3)
+    forward_once(broker.url)
+    assert "0 lost" in forward_once(broker.url, "--trust-backup", path=copy)
+    broker.roll_back()
+    assert "at most 3 lost" in forward_once(broker.url, path=copy, code=5)
+    assert "0 lost" in forward_once(broker.url, path=copy)
+
+
+def test_the_new_items_of_a_restored_queue_do_not_replace_those_of_the_original() -> None:
+    """If the original queue has rebooted since the backup, both queues use the same epoch."""
+    first, last = position_of((2, 11)), position_of((2, 15))
+    watch = watch_original(position_of((1, 10)), last, 1, "sink", "uuid", "name")
+    ledger = Ledger(last)
+    ledger.spans = [Span(first, last, 5)]
+    assert watch.unlisted(ledger, last, watch.after, watch.until) == 5
+
+
+@pytest.mark.parametrize("broker", ["redis", "postgres"], indirect=True)
+def test_the_forwarder_can_return_from_nats_to_another_broker(
+    broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue(retain=600)
+    q.put(b"1")
+    forward_once(broker.url, *broker.extra)
+    for nats in run_server("nats"):
+        q.put(b"2")
+        forward_once(nats.url, "--create", "--acked=skip")
+    q.put(b"3")
+    forward_once(broker.url)
+    assert bodies(broker, q) == [b"1", b"2", b"3"]
