@@ -50,7 +50,7 @@ class _Block:
     used: resources.Resources | None = None
     files: set[str] | None = None  # The names that may refer to buffered files.
     archives: list[str] = field(default_factory=list)  # The names of compressed files to check.
-    sessions: list[str] | None = None  # The names of the SQLAlchemy objects that the block uses.
+    sessions: list[str] = field(default_factory=list)  # The names of SQLAlchemy sessions to check.
     has_databases: bool = True
     private: set[str] | None = None  # The names that may refer to private connections.
     # The names that may refer to a connection when the block ends. A name that has no value yet is
@@ -68,8 +68,18 @@ class _Block:
 
     @cached_property
     def variables(self) -> set[str]:
-        """The variables and dotted names that the block refers to."""
-        return set(map(source.dotted_name, ast.walk(self.node)))
+        """The variables that the block refers to."""
+        return {node.id for node in ast.walk(self.node) if isinstance(node, ast.Name)}
+
+    @cached_property
+    def bound(self) -> frozenset[str]:
+        """The names that this statement and the enclosing ones bind with `as`."""
+        return self.opened.union(source.dotted_name(x.optional_vars) for x in self.node.items)
+
+    @cached_property
+    def calls_flush(self) -> bool:
+        """Whether the block flushes any file itself."""
+        return compressed_output.calls_flush(self.node)
 
 
 def watch_resources(frame: FrameType) -> None:
@@ -93,7 +103,7 @@ def watch_resources(frame: FrameType) -> None:
     has_databases = any(map(late_commit.is_database, values + enclosing))
     if (files := block.files) is None:
         block.has_databases, block.connections = has_databases, _possible_connections(frame, block)
-        block.archives = _archives(frame, block)
+        block.archives, block.sessions = _archives(frame, block), _sessions(frame, block)
         files = block.files = _possible_files(frame, block)
     if has_databases and not late_commit.is_sequential():
         enclosing += _entered_before_item(frame, block) + _private_among(values, frame, block)
@@ -105,12 +115,15 @@ def watch_resources(frame: FrameType) -> None:
             values, may_ack=block.may_ack, find_at_end=find_at_end, always=enclosing
         )
     actions = [check] if check else []
+    if block.sessions:
+        sessions = [source.look_up(frame, name) for name in block.sessions]
+        actions.append(partial(late_commit.refuse_unflushed, sessions))
     if files:
         actions.insert(0, partial(buffered_output.flush_in_caller, frame.f_code, files))
     for name in block.archives:
         file = source.look_up(frame, name)
-        # Another thread or task could write to the file, unless the block's work refers to it.
-        is_own = name in block.variables or name in _used_by(frame, block).outputs
+        # Another thread or task could write to the file, unless the block itself refers to it.
+        is_own = name in block.variables and name in block.bound and not block.calls_flush
         if (is_own or late_commit.is_sequential()) and compressed_output.is_checkable(file):
             actions.append(compressed_output.write_check(file))
     if _used_by(frame, block).imports:
@@ -219,13 +232,17 @@ def _possible_files(frame: FrameType, block: _Block) -> set[str]:
 
 
 def _archives(frame: FrameType, block: _Block) -> list[str]:
-    """Return the names of the compressed files that `block` may write to without flushing them."""
+    """Return the names of the open compressed files that `block` may write to."""
     if block.may_ack:
         return []
-    used = _used_by(frame, block)
-    names = block.opened.union(source.dotted_name(each.optional_vars) for each in block.node.items)
-    names |= used.outputs | source.receivers_in(block.node)
-    return compressed_output.unflushed(frame, names, used.flushed)
+    names = block.bound | _used_by(frame, block).outputs | source.receivers_in(block.node)
+    return [x for x in names if x and compressed_output.is_checkable(source.look_up(frame, x))]
+
+
+def _sessions(frame: FrameType, block: _Block) -> list[str]:
+    """Return the names of the SQLAlchemy sessions whose methods `block` calls."""
+    names = source.receivers_in(block.node)
+    return [name for name in names if late_commit.is_session(source.look_up(frame, name))]
 
 
 def _possible_databases(frame: FrameType, block: _Block) -> list[object]:
@@ -236,11 +253,7 @@ def _possible_databases(frame: FrameType, block: _Block) -> list[object]:
     """
     names = _used_by(frame, block).connections
     used = [late_commit.connection_of(source.look_up(frame, name)) for name in names]
-    if block.sessions is None:
-        receivers = source.receivers_in(block.node)
-        block.sessions = [x for x in receivers if late_commit.is_session(source.look_up(frame, x))]
-    others = dict.fromkeys(block.outer + block.inner + block.sessions)
-    return used + [source.look_up(frame, name) for name in others]
+    return used + [source.look_up(frame, name) for name in dict.fromkeys(block.outer + block.inner)]
 
 
 def _entered_before_item(frame: FrameType, block: _Block) -> list[object]:

@@ -47,7 +47,9 @@ _ASYNCPG = ("asyncpg.Connection",)
 _ASYNCPG_POOLED = ("asyncpg.pool.PoolConnectionProxy",)
 _ENGINE_CONNECTION = ("sqlalchemy.engine.Connection",)
 _SESSION = ("sqlalchemy.orm.Session",)
-_ASYNC_SQLALCHEMY = "sqlalchemy.ext.asyncio.AsyncSession", "sqlalchemy.ext.asyncio.AsyncConnection"
+_SCOPED_SESSION = ("sqlalchemy.orm.scoped_session",)
+_ASYNC_SESSION = ("sqlalchemy.ext.asyncio.AsyncSession",)
+_ASYNC_SQLALCHEMY = *_ASYNC_SESSION, "sqlalchemy.ext.asyncio.AsyncConnection"
 _CURSORS = "sqlite3.Cursor", "psycopg.Cursor", "psycopg.AsyncCursor", "psycopg2.extensions.cursor"
 _ASYNC = *_AIOSQLITE, "psycopg.AsyncConnection", *_ASYNCPG, *_ASYNCPG_POOLED, *_ASYNC_SQLALCHEMY
 _PEEWEE = "peewee.Database", "peewee.DatabaseProxy"
@@ -89,8 +91,25 @@ def is_database(value: object) -> bool:
 
 
 def is_session(value: object) -> bool:
-    """Return whether `value` is a SQLAlchemy session or connection."""
-    return _is_instance(value, _SESSION + _ENGINE_CONNECTION + _ASYNC_SQLALCHEMY)
+    """Return whether `value` is a SQLAlchemy session, including a scoped or asynchronous one."""
+    return _is_instance(value, _SESSION + _SCOPED_SESSION + _ASYNC_SESSION)
+
+
+def refuse_unflushed(sessions: list[object]) -> None:
+    """Raise UnsettledItem if an unshared SQLAlchemy session has changes that it has not flushed.
+
+    This is the only check for a session that no `with` statement refers to. Its connection is not
+    examined, because that takes a query, and the writes may belong to the setup of a test.
+    """
+    for each in unshared(filter(is_session, sessions)):
+        session: Any = getattr(each, "sync_session", each) if is_async(each) else each
+        if _is_instance(session, _SCOPED_SESSION):
+            try:
+                session = session() if session.registry.has() else None
+            except RuntimeError:  # Flask-SQLAlchemy has no session outside an application context.
+                continue
+        if session is not None and has_unflushed_changes(session):
+            raise _refusal(session, in_inbox=False)
 
 
 def open_in_django() -> list[object]:
@@ -121,6 +140,8 @@ def _is_confined(value: object) -> bool:
     """Return whether only the calling thread can use the connection that `value` stands for."""
     if is_async(value):
         return bool(running_loop())  # Other event loops are looked for later, because that is slow.
+    if _is_instance(value, _SCOPED_SESSION):
+        return True
     if _is_instance(value, _PEEWEE):
         return bool(getattr(getattr(value, "obj", value), "thread_safe", False))
     return value is _django_atomic() or (_is_open_sqlite(value) and sqlite_state.is_confined(value))
@@ -163,8 +184,8 @@ def connection_of(value: Any) -> object:
     """Return the SQLite or PostgreSQL connection that `value` is or is a cursor of.
 
     Return None for any other value, including SQLAlchemy's objects. SQLAlchemy begins transactions
-    implicitly, so its objects are checked for uncommitted writes only if the work itself or a
-    `with` statement refers to them.
+    implicitly, so its objects are checked for uncommitted writes only if a `with` statement refers
+    to them.
     """
     if _is_instance(value, _CURSORS):
         return value.connection
@@ -221,6 +242,7 @@ def commit_check(
     required = {id(each): each for value in always for each in _databases_of(value)}
     others = {id(each): each for value in values for each in _databases_of(value)}
     databases, required_ids = list((required | others).values()), set(required)
+    earlier = set[tuple[int, int]]().union(*map(_asyncpg_transactions, required.values()))
     in_loop = bool(others and running_loop())
     # Use weak references. If the block fails, check() stays registered although it never runs, and
     # it must not keep a connection and its locks alive.
@@ -241,12 +263,12 @@ def commit_check(
         for each, changes in found:
             if _keeps_writes(each, changes, exempt, run_tasks):
                 raise _refusal(each, in_inbox=bool(exempt))
-            if id(each) in required_ids and _in_asyncpg_transaction(each):
+            if id(each) in required_ids and _asyncpg_transactions(each) - earlier:
                 raise UnsettledItem(
-                    "the item was entered inside an asyncpg transaction that is still open, so an "
-                    "ack could lose the work. Nothing was acked. Begin the transaction inside the "
-                    "`with item:` block. To commit several items together, call ack_many() after "
-                    "the commit. If the transaction only reads, call item.ack() in the block"
+                    "the `with item:` block ran queries in an asyncpg transaction that is still "
+                    "open, so an ack could lose the work. Nothing was acked. Begin the transaction "
+                    "inside the block. To commit several items together, call ack_many() after the "
+                    "commit. If the transaction only reads, call item.ack() in the block"
                 )
         forget()
 
@@ -314,14 +336,20 @@ def pauses(run_tasks: RunTasks | None, may_sleep: bool) -> Iterator[None]:
         yield
 
 
-def _in_asyncpg_transaction(database: Any) -> bool:
-    """Return whether a connection or session has an open transaction in the asyncpg driver."""
+def _asyncpg_transactions(database: Any) -> set[tuple[int, int]]:
+    """Describe the open asyncpg transactions of a connection or session that are not read-only.
+
+    Each element has the id() of the driver's connection and the number of queries that it has run.
+    """
     if _is_instance(database, _SESSION):
-        return any(map(_in_asyncpg_transaction, connections_of_session(database)))
+        return set().union(*map(_asyncpg_transactions, connections_of_session(database)))
     if _is_instance(database, _ENGINE_CONNECTION):
         usable = database.in_transaction() and not database.invalidated
-        return usable and _in_asyncpg_transaction(driver_of(database.connection))
-    return _is_instance(database, _ASYNCPG) and database.is_in_transaction()
+        database = usable and driver_of(database.connection)
+    is_open = _is_instance(database, _ASYNCPG) and database.is_in_transaction()
+    if is_open and not getattr(database._top_xact, "_readonly", False):
+        return {(id(database), database._protocol.queries_count)}
+    return set()
 
 
 def _is_instance(value: object, classes: tuple[str, ...]) -> bool:

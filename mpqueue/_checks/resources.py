@@ -56,7 +56,6 @@ class Resources(NamedTuple):
 
     outputs: set[str]  # The dotted names that the code writes to, as in `self.log.write()`.
     connections: set[str]  # The dotted names on which the code executes SQL.
-    flushed: set[str]  # The dotted names on which the code calls flush().
     # The lazy imports that the search could not follow. It must be repeated when one has completed.
     imports: set[PendingImport]
 
@@ -276,20 +275,20 @@ def used_by(nodes: Iterable[ast.AST], look_up: LookUp, module: object) -> Resour
         return None
 
     scopes, search = list(map(_Scope, nodes)), _Search(value_of, module)
-    outputs, connections, flushed = _collect(scopes, search, value_of)
+    outputs, connections = _collect(scopes, search, value_of)
     # Follow the methods of objects that the code creates, as in `Job().run()`, only in a second
     # pass. Such methods can be numerous, and could otherwise exhaust the limits _FUNCTIONS_MAX and
     # _CALLS_MAX before the search reaches the functions that the code calls directly.
     if search.has_seen_class:
         search.follow_new_objects()
         second_pass = _collect(scopes, search, value_of)
-        for names, more in zip((outputs, connections, flushed), second_pass, strict=True):
+        for names, more in zip((outputs, connections), second_pass, strict=True):
             names.update(name for name in more if not _needs_instance(name, value_of))
     # Look up every name, so that value_of() records any lazy import. The search itself skips the
     # names that are only arguments, such as `log` in `print(x, file=log)`.
     for name in outputs | connections:
         value_of(name.removesuffix(buffered_output.OPTIONAL))
-    return Resources(outputs, connections, flushed, imports)
+    return Resources(outputs, connections, imports)
 
 
 def _needs_instance(name: str, look_up: LookUp) -> bool:
@@ -304,12 +303,12 @@ def _needs_instance(name: str, look_up: LookUp) -> bool:
     return getattr_static(look_up(kind), rest.partition(".")[0], ...) is ...
 
 
-def _collect(scopes: list[_Scope], search: _Search, look_up: LookUp) -> tuple[set[str], ...]:
-    """Return the `outputs`, `connections` and `flushed` names of `scopes` and their callees.
+def _collect(scopes: list[_Scope], search: _Search, look_up: LookUp) -> tuple[set[str], set[str]]:
+    """Return the names of the files and connections that `scopes` and their callees use.
 
     The calls are followed breadth-first.
     """
-    files, connections, flushed, pending = set[str](), set[str](), set[str](), deque(scopes)
+    files, connections, pending = set[str](), set[str](), deque(scopes)
     # For each function, the sets of arguments with which it has been examined.
     seen: dict[object, set[object]] = {}
     while pending:
@@ -320,14 +319,12 @@ def _collect(scopes: list[_Scope], search: _Search, look_up: LookUp) -> tuple[se
             suffix = buffered_output.OPTIONAL if is_optional else ""
             outputs = search.names_of(buffered_output.output_of(call), scope)
             files.update(output + suffix for output in outputs)
-            if isinstance(call.func, ast.Attribute) and call.func.attr == "flush":
-                flushed.update(search.names_of(call.func.value, scope))
             # Some versions of Python cannot inspect an object whose class is unhashable.
             with suppress(*source.UNREADABLE, TypeError):
                 for callee in search.callees(call, search.names_of(call.func, scope), scope):
                     if _add_call(seen, look_up(callee.function), (callee.arguments, is_optional)):
                         pending.append(callee._replace(is_optional=is_optional))
-    return files, connections, flushed
+    return files, connections
 
 
 def _add_call(seen: dict[object, set[object]], function: object, arguments: object) -> bool:

@@ -35,15 +35,14 @@ class _Names(NamedTuple):
     """
 
     outputs: list[str]  # The names that the function writes to, as in `log.write()`.
-    # The names in the `with` statements around task_done() that may refer to databases, and the
-    # names of the SQLAlchemy objects that the work uses.
+    # The names in the `with` statements around task_done() that may refer to databases.
     entered: list[str]
     connections: list[str]  # The names on which the function executes SQL.
     # The names in the `with` statements around task_done() that may refer to files. They are
     # flushed even if no write to them was found in the source code.
     entered_files: list[str]
     archives: list[str]  # The names that may refer to compressed files that the work writes to.
-    flushed: list[str]  # The names to remove from `archives`, because the work flushes them.
+    sessions: list[str]  # The names of the SQLAlchemy sessions whose methods the work calls.
     imports: list[PendingImport]  # The lazy imports that may hide more files and connections.
 
 
@@ -97,10 +96,10 @@ def finish_work(frame: FrameType, is_last_item: bool) -> bool:
     if files := names.entered_files:
         files[:] = [each for each in files if buffered_output.is_file(source.look_up(frame, each))]
         buffered_output.flush(frame, files)
-    if archives := names.archives:
-        archives[:] = compressed_output.unflushed(frame, archives, names.flushed)
-        names.flushed.clear()
-        compressed_output.refuse_unfinished(source.look_up(frame, name) for name in archives)
+    if names.archives:
+        _check_archives(frame, names.archives, is_last_item)
+    if names.sessions and is_last_item:
+        late_commit.refuse_unflushed([source.look_up(frame, name) for name in names.sessions])
     if names.entered or names.connections:
         owner, check, was_sequential = _commit_check.get()
         # If get() was called in another frame, such as that of a comprehension, begin_work()
@@ -111,6 +110,15 @@ def finish_work(frame: FrameType, is_last_item: bool) -> bool:
         elif check and is_last_item and (not was_sequential or late_commit.is_sequential()):
             check()
     return any(names)
+
+
+def _check_archives(frame: FrameType, names: list[str], is_last_item: bool) -> None:
+    """Check the open compressed files in `names`, and remove the other names from that list."""
+    # A function that finishes several items together may already have begun its next file, so stop
+    # checking the files of such a function.
+    values = {name: source.look_up(frame, name) for name in names if is_last_item}
+    names[:] = [name for name, value in values.items() if compressed_output.is_checkable(value)]
+    compressed_output.refuse_unfinished(values[name] for name in names)
 
 
 def _names_of(frame: FrameType) -> _Names:
@@ -130,7 +138,7 @@ def _find_names(frame: FrameType) -> _Names:
             function = source.definition(code)
             work = [loop for loop in _loops_in(function) if _task_queues(loop)] or [function]
             look_up, module = partial(source.look_up, frame), frame.f_globals.get("__name__")
-            outputs, connections, flushed, imports = resources.used_by(work, look_up, module)
+            outputs, connections, imports = resources.used_by(work, look_up, module)
             entered = sorted(_entered_in(function))
             imports.update(x for x in map(look_up, entered) if type(x) is PendingImport)
             # If the function calls task_done() on several queues, unfinished writes could belong
@@ -138,9 +146,11 @@ def _find_names(frame: FrameType) -> _Names:
             if len(_task_queues(function)) > 1:
                 return _Names(sorted(outputs), [], [], entered, [], [], list(imports))
             receivers = set().union(*map(source.receivers_in, work))
-            databases = entered + [x for x in receivers if late_commit.is_session(look_up(x))]
+            sessions = [x for x in receivers if late_commit.is_session(look_up(x))]
             archives = outputs.union(entered, receivers)
-            fields = outputs, databases, connections, entered, archives, flushed
+            if not late_commit.is_sequential():  # See `compressed_output`.
+                archives = set() if any(map(compressed_output.calls_flush, work)) else set(entered)
+            fields = outputs, entered, connections, entered, archives, sessions
             return _Names._make([*map(sorted, fields), list(imports)])
     return _Names([], [], [], [], [], [], [])
 

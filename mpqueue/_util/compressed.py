@@ -11,6 +11,7 @@ _FORMATS = {
     ("zipfile", "ZipFile"): "zip",
     ("tarfile", "_Stream"): "tar",
 }
+_Z_SYNC_FLUSH = 2  # This constant is from zlib, which Python may have been built without.
 
 
 def format_of(kind: type) -> str:
@@ -46,3 +47,18 @@ def position(file: Any) -> float:
     if format_of(type(file)) == "zip":
         return math.nan if file._writing else int(file._didModify and len(file.filelist))
     return int(file.tell())
+
+
+def flushed_position(file: Any) -> float | None:
+    """Return position() if a reader could decompress everything written so far, or else None.
+
+    Only gzip and zstd files can be flushed. The flush() methods of the other formats do nothing.
+    """
+    form = format_of(type(file))
+    if form not in ("gzip", "zstd") or file.closed:
+        return None
+    end = position(file)  # This also passes the data in gzip's own buffer to the compressor.
+    if form == "zstd":
+        return None if file._compressor.last_mode == file._compressor.CONTINUE else end
+    # If nothing was written since the last flush, flushing a copy of the compressor has no output.
+    return None if file.compress.copy().flush(_Z_SYNC_FLUSH) else end

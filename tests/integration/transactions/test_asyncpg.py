@@ -98,3 +98,19 @@ def test_a_session_that_has_only_read_allows_the_ack(postgres: Backend, tmp_path
         await engine.dispose()
 
     assert remaining(tmp_path, postgres, consume) == 0
+
+
+@pytest.mark.parametrize("readonly", [False, True])
+def test_a_transaction_that_cannot_contain_the_work_allows_the_ack(
+    postgres: Backend, tmp_path: Path, readonly: bool
+) -> None:
+    async def consume(consumer: Any, address: dict[str, Any]) -> None:
+        db, item = await asyncpg.connect(**address), await consumer.reserve()
+        async with db.transaction(readonly=readonly):
+            await db.execute("SELECT pg_advisory_xact_lock(1)")
+            with item:
+                if readonly:
+                    await db.execute("SELECT 1")
+        await db.close()
+
+    assert remaining(tmp_path, postgres, consume) == 0

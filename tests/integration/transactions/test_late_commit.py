@@ -282,16 +282,25 @@ SESSION = """
 import contextlib, mpqueue, sqlalchemy as sa
 from sqlalchemy import orm
 
-session = orm.Session(sa.create_engine("sqlite:///" + {place!r}))
-INSERT = sa.text("INSERT INTO effects VALUES (1)")
+class Base(orm.DeclarativeBase):
+    pass
+
+class Effect(Base):
+    __tablename__ = "effects"
+    rowid = sa.Column(sa.Integer, primary_key=True)
+
+engine = sa.create_engine("sqlite:///" + {place!r})
+outer = engine.connect()
+outer.begin()  # A test fixture begins such a transaction, and never commits it.
+session = {session}
 
 def block(q):
     with q.consumer() as consumer, consumer.reserve():
-        session.execute(INSERT); {ending}
+        session.add(row := Effect()); {ending}
 
 def task_done(q):
     q.get()
-    session.execute(INSERT); {ending}
+    session.add(row := Effect()); {ending}
     q.task_done()
 
 for consume in block, task_done:
@@ -301,15 +310,26 @@ for consume in block, task_done:
             consume(q)
         print(len(q))
     session.rollback()
-session.bind.dispose()
+session.close()
+outer.close()
+engine.dispose()
 """
 
 
-@pytest.mark.parametrize(("ending", "left"), [("pass", "1"), ("session.commit()", "0")])
+@pytest.mark.parametrize(
+    ("session", "ending", "left"),
+    [
+        ("orm.Session(engine)", "pass", "1"),
+        ("orm.scoped_session(orm.sessionmaker(engine))", "pass", "1"),
+        ("orm.Session(outer)", "session.commit(); row.rowid", "0"),
+    ],
+)
 def test_a_session_is_checked_without_a_with_statement(
-    sqlite: Backend, run_python: RunPython, tmp_path: Path, ending: str, left: str
+    sqlite: Backend, run_python: RunPython, tmp_path: Path, session: str, ending: str, left: str
 ) -> None:
-    program = SESSION.format(place=sqlite.place, directory=str(tmp_path), ending=ending)
+    program = SESSION.format(
+        place=sqlite.place, directory=str(tmp_path), session=session, ending=ending
+    )
     (script := tmp_path / "program.py").write_text(program)
     assert run_python(f"import runpy; runpy.run_path({str(script)!r})").split() == [left, left]
 

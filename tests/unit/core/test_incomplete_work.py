@@ -11,9 +11,11 @@ import pickle
 import sys
 import tarfile
 import tempfile
+import threading
 import zipfile
 from collections.abc import Iterator
 from compression import zstd
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -28,6 +30,12 @@ def q(tmp_path: Path) -> Iterator[mpqueue.Queue[bytes]]:
     with mpqueue.Queue(tmp_path / "q") as queue:
         queue.put(b"job")
         yield queue
+
+
+@pytest.fixture
+def no_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hide the threads of the test runner, with which mpqueue would check fewer files."""
+    monkeypatch.setattr(threading, "active_count", lambda: 1)
 
 
 def refusal(text: str) -> Any:
@@ -84,6 +92,7 @@ def test_a_tar_file_that_is_only_read_allows_the_ack(q: Any, tmp_path: Path) -> 
     assert len(q) == 0
 
 
+@pytest.mark.usefixtures("no_threads")
 def test_a_compressed_file_in_an_attribute_prevents_the_ack(q: Any, tmp_path: Path) -> None:
     state = SimpleNamespace(file=gzip.open(tmp_path / "out", "wt"))
     with q.consumer() as consumer:
@@ -107,6 +116,7 @@ class Output:
         self.file.flush()
 
 
+@pytest.mark.usefixtures("no_threads")
 def test_a_helper_must_flush_its_compressed_file(q: Any, tmp_path: Path) -> None:
     output = Output(tmp_path / "out")
     with q.consumer() as consumer:
@@ -131,6 +141,7 @@ def test_task_done_requires_the_compressed_file_to_be_closed(q: Any, tmp_path: P
     assert len(q) == 0
 
 
+@pytest.mark.usefixtures("no_threads")
 def test_task_done_checks_a_compressed_file_in_a_variable(q: Any, tmp_path: Path) -> None:
     archive = zipfile.ZipFile(tmp_path / "out", "w")
     archive.writestr("name", q.get())
@@ -145,6 +156,48 @@ def test_task_done_allows_a_flushed_compressed_file(q: Any, tmp_path: Path) -> N
         file.write(q.get())
         file.flush()
         q.task_done()
+    assert len(q) == 0
+
+
+@pytest.mark.parametrize(("module", "left"), [(gzip, 0), (zstd, 0), (lzma, 1), (bz2, 1)])
+@pytest.mark.parametrize("mode", ["wb", "wt"])
+@pytest.mark.usefixtures("no_threads")
+def test_only_an_effective_flush_allows_the_ack(
+    q: Any, tmp_path: Path, module: Any, left: int, mode: str
+) -> None:
+    data = b"data" if mode == "wb" else "data"
+    with module.open(tmp_path / "out", mode) as file, q.consumer() as consumer:
+        item = consumer.reserve()
+        with refusal("incomplete"), item:
+            file.write(data)
+            file.flush()
+            file.write(data)
+        item = consumer.reserve()
+        with contextlib.suppress(mpqueue.UnsettledItem), item:
+            file.write(data)
+            for each in [file]:
+                each.flush()
+    assert len(q) == left
+
+
+def test_task_done_may_follow_the_rotation_of_a_compressed_file(q: Any, tmp_path: Path) -> None:
+    q.put(b"second")
+    with gzip.open(tmp_path / "first", "wb") as file:
+        file.writelines([q.get(), q.get()])
+    with gzip.open(tmp_path / "second", "wb") as file:
+        file.write(b"header")
+        q.task_done()
+        q.task_done()
+    assert len(q) == 0
+
+
+def test_a_flushed_file_may_be_shared_with_another_thread(q: Any, tmp_path: Path) -> None:
+    with gzip.open(tmp_path / "out", "wb") as file, ThreadPoolExecutor() as other:
+        consumer = q.consumer()
+        with consumer, consumer.reserve():
+            file.write(b"this item")
+            file.flush()
+            other.submit(file.write, b"another item").result()
     assert len(q) == 0
 
 
