@@ -1,4 +1,4 @@
-"""Send records to a NATS cluster as a *fast batch*, and verify which of them the stream has stored.
+"""Send records to NATS as a *fast batch*, and verify which of them the stream has stored.
 
 The messages of a fast batch are numbered, and the server ends the batch at the first missing
 number. The stream therefore stores the messages in order even during an election. The protocol is

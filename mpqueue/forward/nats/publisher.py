@@ -1,9 +1,10 @@
 """Publish records to a NATS stream, and find out which of them the stream has stored.
 
-During an election, a cluster can drop a message and store later ones. Records are therefore sent to
-a cluster in fast batches (`nats.fast_batch`), which end at the first dropped message. If the stream
-does not allow fast batches, records are sent one at a time. A single server, or a cluster that is
-too old for fast batches, receives ordinary messages.
+During an election, a cluster can drop a message and store later ones. So can a single server whose
+storage is full, if readers free space. Records are therefore sent in fast batches
+(`nats.fast_batch`), which end at the first dropped message. If the stream does not allow fast
+batches, a cluster receives one record at a time, and a single server receives ordinary messages. So
+does any server that is too old for fast batches.
 
 Only the response to an ordinary message says why the message was rejected, or that it was dropped
 as a duplicate. After an incomplete batch, the publisher therefore sends the next record as an
@@ -17,6 +18,8 @@ remembers. If the server is too old for that, the publisher resends the records 
 
 The server's other mechanisms cannot replace fast batches, as tests with NATS 2.15.3 show:
 
+- `Nats-Expected-Last-Msg-Id` is stored with the message. If a reader published a copy with the same
+  headers, the receiving stream would reject that copy.
 - Atomic batches from several publishers can make a replica discard confirmed messages.
 - `Nats-Expected-Last-Sequence` is satisfied if another publisher takes a dropped message's number.
   A stream with `republish` also copies the header, which makes the receiving stream reject the
@@ -165,14 +168,14 @@ class Publisher:
         Return a warning if the stream's settings force the records to be sent one at a time.
         """
         settings, self.totals = info["config"], fast_batch.Totals.of(info, self._subject)
-        supported = clustered and version >= fast_batch.VERSION
+        supported = version >= fast_batch.VERSION
         # `_recall()` requires `fast_batch.VERSION` for a cluster, because a NATS 2.10 cluster
         # remembers the id of a rejected message. It also requires that version for a stream that
         # allows rollups, because NATS 2.10 then does not respond to the header `_INVALID`.
         needs_recent = clustered or settings.get("allow_rollup_hdrs")
         self._can_recall = version >= (fast_batch.VERSION if needs_recent else _RECALL_VERSION)
         self._clustered, self._fast = clustered, supported and bool(settings.get("allow_batched"))
-        self._serial = supported and not self._fast
+        self._serial = clustered and supported and not self._fast
         if not self._serial:
             return None
         return (
