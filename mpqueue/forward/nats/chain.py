@@ -47,6 +47,13 @@ class Link(NamedTuple):
     time: str = ""  # When the server stored the message. A republished copy has another time.
     message_id: str = ""
 
+    def follows(self, offset: Offset) -> bool:
+        """Return whether this message has the very next item after `offset`, and was not resent.
+
+        A message has no `after_seq` if it was resent, or if it is the first one after a resend.
+        """
+        return self.after == offset and self.offset[1] == offset[1] + 1 and self.after_seq > 0
+
     def corrected(self, sent: Sent) -> Link:
         """Return this link with `after` set to the last item that was sent before this message.
 

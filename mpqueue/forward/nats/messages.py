@@ -308,7 +308,7 @@ class Messages:
         """Read the stream's messages `first` to `last`, and report those that are missing.
 
         Every message is read, because the server verifies a checksum only when it is asked for the
-        message.
+        message, and does not report the subject of a corrupt one.
 
         Args:
             first: The first stream sequence number to read.
@@ -325,6 +325,33 @@ class Messages:
             if seq < (end := found["seq"] if found else seq + 1):
                 note(range(seq, end))
             seq = end + bool(found)
+
+    async def verify_recent(self, first: int, last: int, stop_at: Callable[[int], object]) -> bool:
+        """Return whether the subject's recent messages prove that none of them is unreadable.
+
+        The arguments are as for `find_unreadable()`, but other subjects are not read. The server
+        silently skips a corrupt message, so the proof is that the items are consecutive. None of
+        them may have been resent, because older items could then be stored between them.
+        """
+        seq, next_link = await self._first_unsynced(first, last), self.scan()
+        link = await next_link(seq)
+        if not link or not (link.seq == seq or await self._has_none_between(seq, link)):
+            return False
+        while link.seq < last and not stop_at(link.seq):
+            previous, link = link, await next_link(link.seq + 1)
+            if not (link and link.follows(previous.offset)):
+                return False
+        return True
+
+    async def _has_none_between(self, seq: int, link: Link) -> bool:
+        """Return whether the subject is known to have had no message from `seq` until `link`."""
+        if link.after == NO_OFFSET:
+            return link.offset[1] == 1
+        if link.contiguous and link.after_seq < seq:
+            # In this message, the bound is the highest number among all earlier confirmed messages.
+            return link.follows(link.after)
+        previous = await last_between(self.next_link, link.after_seq - 1, seq)
+        return bool(previous and link.follows(previous.offset))
 
     async def _first_unsynced(self, first: int, last: int) -> int:
         """Return the number of the oldest message that may have been unflushed when `last` arrived.

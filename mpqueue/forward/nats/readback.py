@@ -6,15 +6,21 @@ leader before and after the step. Verified steps are remembered for each server 
 restarts. After an election or a lost connection, the same server therefore has to repeat at most
 one step.
 
+The server does not report the subject of a corrupt message, so finding one requires reading every
+subject. To keep a busy stream from delaying a quiet queue, a read-back can first read only the
+queue's own subject. Unless that proves the subject intact, it starts over and reads every subject.
+
 The numbers of the unreadable messages are kept in `Baseline.unreadable` until a check completes,
 even if their step was not verified. Those messages count as corrupt unless the current leader lists
 them as removed.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from time import monotonic
 
 from mpqueue.forward.nats.messages import Messages
+from mpqueue.forward.sink import SinkRefused
 
 _STEP_MESSAGES = 2048
 _REPORT_AFTER_S, _REPORT_INTERVAL_S = 5.0, 60.0
@@ -40,16 +46,20 @@ class ReadBack:
         self.owner, self.start, self.ends, self._warn = owner, start, ends, warn
         self.next_seq = start  # The stream sequence number at which the next step begins.
         self._report_at = monotonic() + _REPORT_AFTER_S
+        self._reads_all = bool(start)  # Whether the other subjects must be read too.
 
     @property
     def finished(self) -> bool:
         """Whether all messages have been read, each in a step without a change of leader."""
         return self.next_seq > self.ends[-1]
 
-    async def step(self, messages: Messages, first: int, note: Callable[[range], object]) -> int:
+    async def step(
+        self, messages: Messages, first: int, note: Callable[[range], object], try_own: bool
+    ) -> int:
         """Read the next group of messages, and return the sequence number at which to continue.
 
         `first` is the stream's first sequence number. Each missing range is passed to `note`.
+        `try_own` is true if the step may try to read only the queue's own subject.
         """
         end = next(each for each in self.ends if each >= self.next_seq)
         resume, count = end + 1, 0
@@ -66,8 +76,14 @@ class ReadBack:
                 resume = seq
             return resume == seq
 
-        first, recent = max(first, self.next_seq), not self.start
-        await messages.find_unreadable(first, end, stop_at, note, recent)
+        seq, recent = max(first, self.next_seq), not self.start
+        if not self._reads_all:
+            with suppress(SinkRefused):  # Another publisher's message in the subject is no proof.
+                if try_own and await messages.verify_recent(seq, end, stop_at):
+                    return resume
+            self._reads_all, self.next_seq = True, 0
+            return await self.step(messages, first, note, try_own)
+        await messages.find_unreadable(seq, end, stop_at, note, recent)
         return resume
 
 

@@ -592,8 +592,11 @@ class NatsSubject(BaseSink):
         # Without a leader id, object() makes `owner` unique, so that no earlier scan is resumed.
         owner = self._running.leader_id or object(), self._created
         scan = self._read_backs.resume(self._subject, self._running.leader, owner, start, ends)
+        in_order = self.receipt > 0 and not Receipt.unpack(self.receipt).repaired
         while not scan.finished:
-            resume = await scan.step(self._messages, self._state.first_seq, self._note_unreadable)
+            first, own = self._state.first_seq, self._publisher.totals.in_subject
+            try_own = in_order and 2 * own < self._state.messages
+            resume = await scan.step(self._messages, first, self._note_unreadable, try_own)
             # Raise if the leader has changed. Also refresh the count of removed messages.
             await self._check_settings()
             await self._judge_unreadable()
