@@ -43,6 +43,7 @@ from mpqueue._model.forwarding.bases import (
     checked,
     depart,
     end_of,
+    places,
     skip_until,
     watch_original,
     without_skips,
@@ -183,13 +184,14 @@ class Prober:
         state = own = found.state
         watches = *self._file.watches, *(watch for watch, _ in found.watched)
         watches += tuple(self._watch_forgotten(state))
-        watched = [self._check_watch(found, watch) for watch in watches]
+        later = [*filter(self._is_dismissed, watches), *self._watch_originals(state)]
+        watched = [self._check_watch(found, watch) for watch in watches if watch not in later]
         saved, bases, gaps = self._check_bases(state, found.bases)
         # Check these after the bases, for which --acked skip may have accepted a replaced table.
-        watched += [self._check_watch(found, watch) for watch in self._watch_originals(state)]
+        watched += [self._check_watch(found, watch._replace(receipt=0)) for watch in later]
         # If --acked skip has just told the forwarder to stop checking one of the queue's former
         # names, also drop every `Watch` (another kind of checked range) under that name.
-        abandoned = _places(found.bases) - _places(saved)
+        abandoned = places(found.bases) - places(saved)
         watched = [(each, end) for each, end in watched if (each.uuid, each.name) not in abandoned]
         if not (has_sent := position_of(state.offset) > end_of(saved)):
             own = state._replace(epoch=0, seq=0, receipt=invalidated(state.receipt))
@@ -283,12 +285,12 @@ class Prober:
             # the sink refuses and the range counts as gone. The exception is the question whether
             # to use a server that may be a former primary. That concerns the whole server and not
             # only this range, so --acked answers it as usual.
-            asks = doubt is Doubt.FORMER_PRIMARY
-            return self._answer_sink(watch.uuid, watch.name, 0, doubt) if asks else None
+            if doubt is Doubt.FORMER_PRIMARY:
+                return self._answer_sink(watch.uuid, watch.name, 0, doubt)
+            return "skip" if self._is_dismissed(watch) else None
 
         state = found.state
-        skipped = any(not base.uuid and base.position >= watch.until for base in found.bases)
-        if skipped and watch.sink != state.sink:
+        if watch.is_skipped(found.bases) and watch.sink != state.sink:
             # The records were sent to another sink, and --acked skip declared that this sink does
             # not need them. Report the whole range as present.
             return watch, watch.until
@@ -407,7 +409,7 @@ class Prober:
             return Probe(state, ())
         plan = Plan(state, bases)
         plan = after_restore(before.origin, plan, confirmed, before.receipt, offsets.ancestors)
-        return _probe_for(plan) if before.target == state.target else self._switch(plan)
+        return Probe.of(plan) if before.target == state.target else self._switch(plan)
 
     def _switch(self, plan: Plan) -> Probe:
         """Return the initial `Probe` after the sink's address or the queue's name has changed.
@@ -427,17 +429,17 @@ class Prober:
             self._is_elsewhere = rejects(before.receipt)
         if any(found.values()):
             last = self._file.last_receipts.get(self._key(state.target))
-            return _probe_for(switch.resume(found, self._departures(), last, rejects))
+            return Probe.of(switch.resume(found, self._departures(), last, rejects))
         self.questions = self.questions._replace(renaming=switch.keeps_address)
         if (acked := self.questions.acked) is None and not switch.keeps_address:
             return Probe(state, (), unused=True)
         if acked:
             self._run.on_choice(reconciliation.unused_sink(before, state).summary)
         if acked == "resend":
-            return _probe_for(switch.resend())
+            return Probe.of(switch.resend())
         plan = switch.skip(history.next_to_send(self._queue, state.rejected), self._has_records)
         if acked == "skip":
-            return _probe_for(plan)
+            return Probe.of(plan)
         # The run will stop and ask for --acked. First check the records under the queue's former
         # name, so that the error can also report any of them that the sink has lost.
         return Probe(state, (), gaps=self._check_bases(plan.state, plan.bases)[2], unused=True)
@@ -675,12 +677,11 @@ class Prober:
         queue = self._queue
         renamed = not former_name and self._file.state.name not in ("", state.name)
         name, host = former_name or state.name, socket.gethostname()
-        in_doubt = self._file.state.in_doubt in (ALL_NAMES, scope_of(uuid, name))
         source = Source(
             uuid, name, host, state.offset, queue._files_uuid, state.receipt, renamed
         )._replace(
             acked=partial(self._answer_sink, uuid, name, share[0]),
-            in_doubt=in_doubt and bool(state.receipt),
+            in_doubt=self._is_in_doubt(uuid, name) and bool(state.receipt),
             heartbeat=self._run.heartbeat,
             notes=self._file.notes if any(share) else "",
             annotate=self._annotate,
@@ -726,6 +727,14 @@ class Prober:
         self.unverified.update(dict.fromkeys(self._sink.unverified))
         self._omissions.load(omissions, share, position_of(last))
         return last
+
+    def _is_dismissed(self, watch: Watch) -> bool:
+        """Return whether --acked skip answers a question about the original queue's records."""
+        asked = watch.shared_until and self._is_in_doubt(watch.uuid, watch.name)
+        return bool(asked) and self.questions.acked == "skip"
+
+    def _is_in_doubt(self, uuid: str, name: str) -> bool:
+        return self._file.state.in_doubt in (ALL_NAMES, scope_of(uuid, name))
 
     def _read_body(self, offset: Offset) -> bytes | None:
         """Return the body of the sent record at `offset`, or None if the queue no longer has it."""
@@ -782,16 +791,6 @@ class Prober:
         return stored + count_certain(spans) - count_certain(rejected)
 
 
-def _probe_for(plan: Plan) -> Probe:
-    watched = [(each, each.until) for each in plan.watches]
-    return Probe(plan.state, plan.bases, unused=plan.unused, watched=watched)
-
-
 def _is_deleted(error: SinkError) -> bool:
     """Return whether the sink has answered that the stream or table does not exist."""
     return error._kept == (0, 0) and not isinstance(error, SinkChanged)
-
-
-def _places(bases: Bases) -> set[tuple[str, str]]:
-    """Return the queue's former (UUID, name) pairs under which the sink should have records."""
-    return {(base.uuid, base.name) for base in checked(bases)}

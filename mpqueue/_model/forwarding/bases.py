@@ -79,6 +79,12 @@ class Watch(NamedTuple):
     # If nonzero, this queue and the one with `uuid` give the later positions to different items.
     shared_until: Position = 0
 
+    def is_skipped(self, bases: Bases) -> bool:
+        """Return whether --acked skip has declared that a new sink does not need this range."""
+        # A range of the original queue can end at a position that this queue has not reached.
+        end = self.after if self.shared_until else self.until
+        return any(not base.uuid and base.position >= end for base in bases)
+
     def unlisted(self, ledger: Ledger, sink: Position, after: Position, until: Position) -> int:
         """Return an upper bound on this range's records in (after, until] that the ledger lacks.
 
@@ -199,6 +205,11 @@ def checked(bases: Bases) -> Bases:
     point. Only the ranges after the last such entry are returned.
     """
     return tuple(takewhile(lambda base: base.uuid, reversed(bases)))[::-1]
+
+
+def places(bases: Bases) -> set[tuple[str, str]]:
+    """Return the queue's former (UUID, name) pairs under which the sink should have records."""
+    return {(base.uuid, base.name) for base in checked(bases)}
 
 
 def relative_to(bases: Iterable[Base], name: str) -> Bases:

@@ -20,6 +20,7 @@ from functools import partial
 from typing import NamedTuple
 
 from mpqueue._model.forwarding.bases import Base, Bases, Watch, check_bases, end_of, watches_for
+from mpqueue._model.forwarding.destination import Plan
 from mpqueue._model.forwarding.forward_file import State
 from mpqueue._model.forwarding.ledger import (
     Change,
@@ -127,6 +128,12 @@ class Probe(NamedTuple):
     # Each range of records that is still checked under a former name or UUID of the queue (a
     # `Watch`), and the position up to which the sink still has the records of that range.
     watched: Sequence[tuple[Watch, Position]] = ()
+
+    @classmethod
+    def of(cls, plan: Plan) -> Probe:
+        """Return the probe that describes `plan` before the sink has been checked."""
+        watched = [(each, each.until) for each in plan.watches]
+        return cls(plan.state, plan.bases, unused=plan.unused, watched=watched)
 
     @property
     def position(self) -> Position:

@@ -450,6 +450,38 @@ def test_a_restored_queue_notices_the_loss_of_items_that_were_put_after_its_back
     assert "0 lost" in forward_once(broker.url, path=copy)
 
 
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+def test_a_skip_to_a_new_sink_covers_the_items_that_were_put_after_the_backup(
+    broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    q, copy = open_queue(), tmp_path / "copy"
+    q.put(b"before")
+    forward_once(broker.url)
+    mpqueue.backup(q.path, copy)
+    q.put(b"after")
+    forward_once(broker.url)
+    forward_once(broker.url, "--trust-backup", path=copy)
+    for other in run_server("redis"):
+        assert "0 lost" in forward_once(other.url, "--acked=skip", path=copy)
+        assert "0 lost" in forward_once(other.url, path=copy)
+
+
+def test_a_skip_for_a_replaced_table_covers_the_items_that_were_put_after_the_backup(
+    schema: Schema, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    (q, url, client), copy = schema, tmp_path / "copy"
+    q.put(b"before")
+    forward_once(url)
+    mpqueue.backup(q.path, copy)
+    q.put(b"after")
+    forward_once(url)
+    forward_once(url, "--trust-backup", path=copy)
+    client.execute("TRUNCATE mpq_message")
+    forward_once(url, path=copy, code=7)
+    assert "0 lost" in forward_once(url, "--acked=skip", path=copy)
+    assert "0 lost" in forward_once(url, path=copy)
+
+
 def test_the_new_items_of_a_restored_queue_do_not_replace_those_of_the_original() -> None:
     """If the original queue has rebooted since the backup, both queues use the same epoch."""
     first, last = position_of((2, 11)), position_of((2, 15))
