@@ -189,11 +189,11 @@ def _nats_servers() -> Iterator[Deployment]:
     if shutil.which("nats-server") is None:
         return
     config: dict[str, Any] = {"name": "mpq", "subjects": ["mpq.>"]}
+    config["allow_batched"] = load("clusters").nats_version() >= (2, 15) or None
     with _running(load("brokers").Nats()) as server:
         server.call(lambda stream: stream.add_stream(**config))
         yield "nats", server.url, _Nats([server.url])
     with _running(load("clusters").NatsCluster()) as cluster:
-        config["allow_batched"] = load("clusters").nats_version() >= (2, 15) or None
         config["num_replicas"] = 3
         cluster.ask(cluster.nodes[0], lambda stream: stream.add_stream(**config))
         leader = cluster.leader()  # A random server would add a hop to only some of the runs.
