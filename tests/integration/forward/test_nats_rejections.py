@@ -25,7 +25,10 @@ class SmallServer(Nats):
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[Nats]:
-    yield from run_server("nats", SmallServer)
+    for running in run_server("nats", SmallServer):
+        if nats_version() < (2, 15):
+            pytest.skip("NATS before 2.15 has no fast batches")
+        yield running
 
 
 @pytest.fixture
@@ -60,8 +63,6 @@ async def free(js: Any) -> None:
 def test_a_rejected_message_is_not_overtaken(
     nats: Nats, before: Hooks, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
-    if nats_version() < (2, 15):
-        pytest.skip("NATS before 2.15 has no fast batches")
     (q := open_queue()).put_many(ITEMS)
     before |= {ITEMS[4]: fill, ITEMS[5]: free}
     forward_once(nats.url, "--create")
