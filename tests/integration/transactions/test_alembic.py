@@ -1,0 +1,36 @@
+"""A migration that Alembic generates does not drop mpqueue's tables."""
+
+import pytest
+import sqlalchemy
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
+
+from conftest import OpenQueue
+from databases import Backend
+from mpqueue.forward.postgres.sink import _TABLES
+from mpqueue.inbox import Inbox
+from mpqueue.outbox import Outbox
+
+
+@pytest.mark.parametrize("outbox", ["mpqueue_outbox", "events"])
+def test_autogenerate_drops_only_the_applications_tables(
+    backend: Backend, open_queue: OpenQueue, outbox: str
+) -> None:
+    connection = backend.connect(autocommit=True)
+    own = {"effects", "orders", "orders_mirror", "events_archive"}
+    for table in own - {"effects"}:
+        connection.execute(f"CREATE TABLE {table} (id TEXT PRIMARY KEY, body TEXT UNIQUE)")
+    Outbox(connection, table=outbox).watch("orders")
+    with open_queue().consumer() as consumer:
+        Inbox(connection, consumer).close()
+    if backend.kind == "postgres":
+        for table, columns in _TABLES.items():
+            connection.execute(f"CREATE TABLE {table} ({columns})")
+
+    url = "sqlite://" if backend.kind == "sqlite" else "postgresql+psycopg://"
+    engine = sqlalchemy.create_engine(url, creator=backend.connect)
+    with engine.connect() as database:
+        changes = compare_metadata(MigrationContext.configure(database), sqlalchemy.MetaData())
+    engine.dispose()
+
+    assert {(kind, each.name) for kind, each in changes} == {("remove_table", x) for x in own}
