@@ -45,6 +45,7 @@ from mpqueue._core import retries
 from mpqueue._core.consumer import Consumer, Item
 from mpqueue._core.queue import Queue
 from mpqueue._model import extension, layout
+from mpqueue._model.once import CHECK, digest, valid_id
 from mpqueue._native import body_of, interrupts
 from mpqueue._sinks.sql import adapters, database
 from mpqueue._sinks.sql.commit_counters import (
@@ -71,7 +72,7 @@ from mpqueue.exceptions import (
     StaleItem,
     UnsettledItem,
 )
-from mpqueue.pipeline import _CHECK, _digest, _once_id, _stored_headers, identity
+from mpqueue.pipeline import _stored_headers, identity
 
 __all__ = ["DatabaseRolledBack", "Inbox", "TransactionError", "WeakDurability"]
 
@@ -165,16 +166,16 @@ def _seq_column(item: Item[Any], queue: Queue[Any]) -> int:
     if identity(item) == item.id:
         return _put_time(item)
     stored = _stored_headers(item)
-    if _CHECK not in stored:
+    if CHECK not in stored:
         return item.seq
     body = item.body
     if isinstance(codec := getattr(queue, "_bound_codec", None), _Bound):
         # Decryption errors surface in `item.value`.
         with contextlib.suppress(ValueError, MpqueueError):
-            digest = hashlib.sha256(identity(item).encode() + codec.decrypt(body)).digest()
-            body = queue._cipher.encrypt_key(digest)
+            salted = hashlib.sha256(identity(item).encode() + codec.decrypt(body)).digest()
+            body = queue._cipher.encrypt_key(salted)
     headers = {name: value for name, value in stored.items() if name not in _TRACE_HEADERS}
-    return _HASHED | int(_digest(body, headers), 16) >> 2
+    return _HASHED | int(digest(body, headers), 16) >> 2
 
 
 def _has_other_content(item: Item[Any], queue: Queue[Any], applied: int) -> bool:
@@ -521,7 +522,7 @@ class Inbox:
             # refuse it for other queues too. The copy could later come back to this queue and be
             # discarded because of an ID that the application never chose.
             same_queue = queue._files_uuid == self._consumer.queue._files_uuid
-            if (same_queue or _CHECK in headers) and _once_id(body_of(body), headers) in identities:
+            if (same_queue or CHECK in headers) and valid_id(body_of(body), headers) in identities:
                 raise ValueError(
                     f"{queue.path}: this put has the `once-id` header of the item being processed, "
                     "so this inbox would discard the copy as a duplicate if the copy reached its "
@@ -777,7 +778,7 @@ class Inbox:
             return []
         # Read the dead letters twice, because an item can be redriven or dead-lettered meanwhile.
         for item in itertools.chain(dead, queue._unresolved(), dead):
-            expired.discard(_once_id(item.body, item.headers) or item.id)
+            expired.discard(valid_id(item.body, item.headers) or item.id)
         return sorted(expired)[:limit]
 
     def close(self) -> None:

@@ -25,6 +25,7 @@ import mpqueue
 from mpqueue import metrics
 from mpqueue._checks.background_work import refuse_background_work
 from mpqueue._checks.block_resources import watch_resources
+from mpqueue._model.extension import header_dict
 from mpqueue._model.stats import Histogram
 from mpqueue._util.extras import library
 from mpqueue._util.paths import absolute
@@ -53,7 +54,7 @@ def inject(headers: Mapping[str, str] | None = None) -> dict[str, str]:
     Returns:
         A new dictionary to pass as the `headers` argument of `Queue.put`.
     """
-    carrier = dict(headers or {})
+    carrier = header_dict(headers or {})
     propagate.inject(carrier)
     return carrier
 

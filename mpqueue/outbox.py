@@ -26,7 +26,7 @@ from mpqueue import _native
 from mpqueue._checks import uncommitted
 from mpqueue._core.queue import Queue, require_queue
 from mpqueue._core.stall import Stall
-from mpqueue._model import extension
+from mpqueue._model import extension, once
 from mpqueue._sinks.sql import adapters, sqlite_early_triggers, sqlite_triggers
 from mpqueue._sinks.sql import database as _database
 from mpqueue._sinks.sql.database import Connection, TransactionError, WeakDurability
@@ -47,7 +47,6 @@ from mpqueue.codecs import registry
 from mpqueue.codecs.encrypted import is_encrypted
 from mpqueue.codecs.plain import check_json_keys
 from mpqueue.exceptions import Full, LockTimeout, MpqueueError, TooLarge
-from mpqueue.pipeline import _with_identity
 
 __all__ = ["Outbox", "Relay", "TransactionError", "WeakDurability"]
 
@@ -130,12 +129,12 @@ class Outbox:
         if not self._allow_weak:  # Check again, since the database's settings can change.
             _database.require_durable(self._database, allow_weak=False)
             self._database.require_atomic()
-        text = json.dumps(dict(headers)) if headers else None
+        text = json.dumps(extension.header_dict(headers)) if headers else None
         if text:
             check_json_keys(text.encode())
             # Check the size of the headers now, so that the relay does not refuse the row later.
             # Include the `once-id` and `once-check` headers, which the relay will add.
-            extension.pack_headers(_with_identity("0" * _KEY_LENGTH_MAX, b"", json.loads(text)))
+            extension.pack_headers(once.with_id("0" * _KEY_LENGTH_MAX, b"", json.loads(text)))
         self._database.run(
             f"INSERT INTO {self._table} (body, headers) VALUES (?, ?)",
             [_native.body_of(body), text],
@@ -570,7 +569,7 @@ class Relay:
                 f"the body is not valid for the queue's codec {codec!r}: {error}"
             ) from None
         # This put does not wait for the disk, because _finish() flushes the whole batch.
-        ticket = self._queue._claim(data, _with_identity(key, data, stored), timeout)[1]
+        ticket = self._queue._claim(data, once.with_id(key, data, stored), timeout)[1]
         self.relayed += 1
         self._put.add(row)
         # Ticket 0 means that the put needs no flush, but has left the preallocation of the next

@@ -23,16 +23,16 @@ from mpqueue import _native
 from mpqueue._checks import uncommitted
 from mpqueue._core.consumer import Item
 from mpqueue._core.queue import Queue, require_queue
+from mpqueue._model import once
+from mpqueue._model.extension import header_dict
 from mpqueue._util import log
 from mpqueue.codecs.encrypted import _Bound, is_encrypted
 from mpqueue.exceptions import StaleItem
 
 __all__ = ["ONCE_ID", "forward", "identity", "put"]
 
-ONCE_ID = "once-id"
+ONCE_ID = once.ID
 """The name of the header whose value is shared by all duplicates of an item."""
-
-_CHECK = "once-check"
 
 
 def identity(item: Item[Any]) -> str:
@@ -45,47 +45,12 @@ def identity(item: Item[Any]) -> str:
         The item's `once-id` header, or `item.id` if it has none. The result is also `item.id` if
         the header was copied from an item with a different body or different headers.
     """
-    return _once_id(item.body, _stored_headers(item)) or item.id
+    return once.valid_id(item.body, _stored_headers(item)) or item.id
 
 
 def _stored_headers(item: Item[Any]) -> dict[str, str]:
     """Return an item's headers as they were put, ignoring later edits of `item.headers`."""
     return getattr(item, "_stored_headers", item.headers)
-
-
-def _once_id(body: bytes, headers: Mapping[str, str]) -> str | None:
-    """Return the `once-id` header, or None if it is missing or was copied from a different item."""
-    key = headers.get(ONCE_ID)
-    checked_key, _, digest = headers.get(_CHECK, "").rpartition(":")
-    return None if checked_key == key and digest != _digest(body, headers) else key
-
-
-def _sink_headers(
-    item_id: str, body: bytes, headers: Mapping[str, str], moved: bool
-) -> Mapping[str, str]:
-    """Return the headers with which to forward an item to a broker, database or file.
-
-    Programs that read from such a sink detect duplicates by the `once-id` header alone, and do not
-    verify `once-check`. The `once-id` header is set to `item_id`, the item's original ID, in two
-    cases:
-
-    - The application copied the header from a different item.
-    - The header is missing and `moved` is true. `moved` means that the item is sent under a new ID,
-      because it was requeued or restored from a backup.
-    """
-    if not moved and ONCE_ID not in headers:
-        return headers
-    return {**headers, ONCE_ID: _once_id(body, headers) or item_id}
-
-
-def _digest(body: bytes, headers: Mapping[str, str]) -> str:
-    others = sorted(pair for pair in headers.items() if pair[0] not in (ONCE_ID, _CHECK))
-    seed = _native.xxh64(json.dumps(others).encode()) if others else 0
-    return f"{_native.xxh64(body, seed):016x}"
-
-
-def _with_identity(key: str, body: bytes, headers: Mapping[str, str]) -> dict[str, str]:
-    return {**headers, ONCE_ID: key, _CHECK: f"{key}:{_digest(body, headers)}"}
 
 
 @functools.lru_cache(4096)
@@ -185,7 +150,7 @@ def put(
             "would drop this one as a duplicate; give each output a distinct part, such as the "
             "output's ID"
         )
-    carried = item.headers if headers is None else headers
+    carried = item.headers if headers is None else header_dict(headers)
     codec = queue._bound_codec
     if isinstance(codec, _Bound):
         plain = codec.plaintext(body)
@@ -203,7 +168,7 @@ def put(
             "the output after the once() block. Put it on every delivery, even if once() reports "
             "that the item was already processed"
         )
-    headers = _with_identity(key, stored, carried)
+    headers = once.with_id(key, stored, carried)
     _, ticket = queue._claim(stored, headers, math.inf if timeout is None else timeout)
     if ticket is not None:
         queue._await_flush(ticket)

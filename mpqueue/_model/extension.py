@@ -55,10 +55,30 @@ def integer(entries: Mapping[int, bytes], kind: int) -> int:
     return int.from_bytes(entries.get(kind, b"")[:8], "little")
 
 
+def header_dict(headers: Mapping[str, str]) -> dict[str, str]:
+    """Return a copy of `headers` as a dict. Raise ValueError if a name has several values.
+
+    The multidicts of web frameworks allow several values, but `dict()` would keep only one.
+    """
+    pairs = list(headers.items())
+    copy = dict(pairs)
+    # Some multidicts repeat a name in items(), and others reveal the values only in getlist().
+    names = [name for name, _ in pairs]
+    if getlist := getattr(headers, "getlist", None):
+        names += [name for name, value in pairs if len(each := getlist(name)) > 1 and value in each]
+    if len(names) > len(copy):
+        name = max(names, key=names.count)
+        raise ValueError(
+            f"header {name!r} has several values, but an item can store only one; nothing was put. "
+            "Join the values into one string, or pass dict(headers.items()) to keep one of them"
+        )
+    return copy
+
+
 def pack_headers(headers: Mapping[str, str]) -> bytes:
     """Encode an EXT_HEADERS value. Raise TypeError or ValueError if a header is invalid."""
     pairs = b""
-    for name, text in headers.items():
+    for name, text in (headers if type(headers) is dict else header_dict(headers)).items():
         if not isinstance(name, str) or not isinstance(text, str):
             raise TypeError(f"header {name!r} has the wrong type; headers map str to str")
         try:

@@ -18,6 +18,7 @@ from mpqueue._checks import uncommitted
 from mpqueue._core import retries
 from mpqueue._core.queue import Queue, require_queue
 from mpqueue._model import foreign_options
+from mpqueue._model.extension import header_dict
 from mpqueue._model.options import PutOptions
 from mpqueue.aio.consumer import AsyncConsumer
 from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
@@ -126,7 +127,7 @@ class AsyncQueue[T = bytes]:
         body: Any = item if encode is None else encode(item)
         if isinstance(headers, Mapping):
             # Copy the headers, because another task may change them while this put waits.
-            headers = dict(headers)
+            headers = header_dict(headers)
             if "once-id" in headers:
                 retries.check_put(self.queue, body, headers)
         coordinator = self._get_coordinator()

@@ -7,6 +7,7 @@ from operator import itemgetter
 from typing import Any
 
 from mpqueue._util.dict_types import DICTS
+from mpqueue._util.loaded import loaded_classes
 
 _CONTAINERS: tuple[type, ...] = (*DICTS, list, tuple)
 
@@ -56,6 +57,15 @@ def require_single_values(mapping: Any) -> None:
                 f"{type(mapping).__name__} has for the key {key!r}; put dict(value.lists()) to "
                 "keep all values, or dict(value.items()) to keep one for each key"
             )
+
+
+def refuse_cookie(mapping: dict[Any, Any]) -> None:
+    """Raise ValueError for a cookie of `http.cookies`, whose items do not include its value."""
+    if isinstance(mapping, loaded_classes("http.cookies.Morsel")):
+        raise ValueError(
+            "the consumer would receive a cookie's attributes without its value; put the cookie's "
+            "`value` attribute, or the result of its output() method"
+        )
 
 
 def require_own_items(mapping: dict[Any, Any]) -> None:

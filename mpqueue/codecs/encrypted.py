@@ -223,6 +223,10 @@ class _Session:
         self.left = SESSION
 
 
+class Ciphertext(bytes):
+    """A body that was already encrypted for the queue into which it is put."""
+
+
 class _Bound[T]:
     """An `Aes` codec that is bound to one queue. It is thread-safe."""
 
@@ -243,6 +247,8 @@ class _Bound[T]:
 
     def encode(self, value: T, /) -> bytes:
         """Encode `value` with the inner codec and encrypt the result with the current key."""
+        if isinstance(value, Ciphertext):
+            return value
         return self.encrypt(self.plaintext(value))
 
     def plaintext(self, value: T) -> bytes:

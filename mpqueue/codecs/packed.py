@@ -13,7 +13,12 @@ from typing import Any, Literal
 from mpqueue._util.dict_types import DICTS
 from mpqueue._util.extras import library
 from mpqueue.codecs.base import Base
-from mpqueue.codecs.dicts import dict_subclasses, require_own_items, require_single_values
+from mpqueue.codecs.dicts import (
+    dict_subclasses,
+    refuse_cookie,
+    require_own_items,
+    require_single_values,
+)
 from mpqueue.codecs.plain import check_json_keys
 from mpqueue.codecs.schema import fingerprint, has_loose_equality, time_fields
 
@@ -60,6 +65,7 @@ class Msgpack(Base):
             body = self._pack(value)
             for mapping in dict_subclasses(value):
                 require_single_values(mapping)
+                refuse_cookie(mapping)
         _check_decodable(self.decode, body)
         return body
 
@@ -322,6 +328,7 @@ def _parts(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Iterator
             raise _changed(sent, received)
         for name in names:
             yield getattr(sent, name, None), getattr(received, name, None)
+        _check_undeclared(sent, received)
     elif isinstance(sent, DICTS) and isinstance(received, DICTS):
         if len(received) < len(sent):
             raise ValueError(
@@ -376,6 +383,21 @@ def _parts(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Iterator
                 "fields to the codec's type or shorten the value"
             )
         yield from zip(sent, received, strict=False)
+
+
+def _check_undeclared(sent: Any, received: Any) -> None:
+    """Raise ValueError if `received` has its class's default for an attribute that `sent` has set.
+
+    In a dataclass, `priority = 0` without an annotation is not a field, so it is not encoded.
+    """
+    for name in getattr(sent, "__dict__", {}).keys() - getattr(received, "__dict__", {}).keys():
+        value, default = vars(sent)[name], getattr(type(sent), name, ...)
+        is_plain = type(value) in _SCALARS and type(default) in _SCALARS
+        if is_plain and value != default and not name.startswith("_"):
+            raise ValueError(
+                f"the consumer would not receive the attribute {name!r}, because it is not a field "
+                f"of {type(sent).__name__}; give it a type annotation in the class"
+            )
 
 
 def _field_names(value: Any) -> Sequence[str] | None:

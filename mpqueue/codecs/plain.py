@@ -8,7 +8,12 @@ from typing import Any, NoReturn
 
 from mpqueue._native import body_of
 from mpqueue.codecs.base import Base
-from mpqueue.codecs.dicts import dict_subclasses, require_own_items, require_single_values
+from mpqueue.codecs.dicts import (
+    dict_subclasses,
+    refuse_cookie,
+    require_own_items,
+    require_single_values,
+)
 
 # Matches a JSON key that may have been converted from a number, a bool or None, as in {"1": ...}.
 _CONVERTED_KEY = re.compile(rb'"(?:[-0-9][-+.e0-9]*|true|false|null)":')
@@ -70,6 +75,7 @@ class Json(Base):
         if type(value) is not dict or body.rfind(b"{"):
             for mapping in dict_subclasses(value):
                 require_single_values(mapping)
+                refuse_cookie(mapping)
                 require_own_items(mapping)
         check_json_keys(body)
         return body

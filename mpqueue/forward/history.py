@@ -14,13 +14,12 @@ from typing import Any
 from mpqueue import reader
 from mpqueue._core.ledger_recovery import resolved_in_place
 from mpqueue._core.queue import Queue
-from mpqueue._model import layout
+from mpqueue._model import layout, once
 from mpqueue._model.forwarding.ledger import Kind, Ledger, Position, Span, offset_of, position_of
 from mpqueue._model.offset import Offset
 from mpqueue.codecs.registry import decode_body
 from mpqueue.exceptions import CodecError
 from mpqueue.forward.record import Record, Stored
-from mpqueue.pipeline import _sink_headers
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import read_control
 from mpqueue.reader.files import read_meta
@@ -231,7 +230,7 @@ def missing_records(
                 on_undecodable(error)
                 continue
             moved = found.id != f"{queue.uuid}:{found.epoch}:{found.seq}"
-            headers = _sink_headers(found.id, found.body, found.headers, moved)
+            headers = once.for_sink(found.id, found.body, body, found.headers, moved)
             previous = position
             yield Record(offset, body, headers, found.enqueued_at)
 

@@ -13,13 +13,13 @@ from typing import Any, NamedTuple
 
 from mpqueue._core.consumer import Item
 from mpqueue._core.queue import Queue
+from mpqueue._model import once
 from mpqueue._model.forwarding import ledger
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets
 from mpqueue.codecs.encrypted import FORMAT_VERSION, HEAD
 from mpqueue.codecs.registry import require_key
 from mpqueue.exceptions import CodecError, KeyMismatch
-from mpqueue.pipeline import _sink_headers
 
 _BODY, _VALUE, _WHEN = map(attrgetter, ("body", "value", "enqueued_at"))
 _EXTENSION = attrgetter("_extension")
@@ -224,7 +224,8 @@ class Records:
         return result
 
     def _headers_of(self, item: Item[Any]) -> Mapping[str, str]:
-        return _sink_headers(item.id, item.body, item.headers, not self._offsets.is_own(item))
+        moved = not self._offsets.is_own(item)
+        return once.for_sink(item.id, item.body, item.value, item.headers, moved)
 
 
 class DecryptedRecords(Records):

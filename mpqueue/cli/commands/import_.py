@@ -15,7 +15,7 @@ from typing import Any
 
 import mpqueue
 from mpqueue._core.stall import Stall
-from mpqueue._model import extension
+from mpqueue._model import extension, once
 from mpqueue._model.content import checksum
 from mpqueue._util import progress
 from mpqueue._util.plural import count
@@ -439,7 +439,9 @@ class _Importer:
         if metadata is not None and metadata.history:
             history = key_file.map_failures(metadata.history, self._queue._cipher.encrypt_reason)
             metadata = metadata._replace(history=history)
-        return entry._replace(body=bytes(encode(entry.body)), metadata=metadata)
+        body = bytes(encode(entry.body))
+        headers = entry.headers and once.for_body(entry.headers, entry.body, body)
+        return entry._replace(body=body, headers=headers, metadata=metadata)
 
     def _put_one(self, entry: framing.Entry) -> bytes | None:
         """Put the item unless it is a duplicate. Return the deduplication key used, or None."""
@@ -565,7 +567,8 @@ class _Importer:
     def _identities(self, record: QueueRecord) -> list[bytes]:
         """Return the `_identity()` values of a stored item, or [] if it cannot be decrypted."""
         with contextlib.suppress(CodecError):
-            content = checksum(self._plaintext(record.body), record.headers)
+            body = self._plaintext(record.body)
+            content = checksum(body, once.for_body(record.headers, record.body, body))
             # If the item's input line had no enqueue time, its identity was computed with the time
             # 0. Return that identity too.
             return [self._identity(record.id, at, content) for at in (record.enqueued_at, 0)]

@@ -16,6 +16,7 @@ from typing import Any
 import mpqueue
 from mpqueue import _native
 from mpqueue._core import stdlib_compat
+from mpqueue._model import once
 from mpqueue._model.extension import KEY_MAX
 from mpqueue._util import blocked_puts
 from mpqueue._util.paths import file_type
@@ -34,6 +35,7 @@ from mpqueue.cli.support import (
     stdin_pipe,
 )
 from mpqueue.cli.support.watchdog import discard
+from mpqueue.codecs.encrypted import Ciphertext
 from mpqueue.exceptions import Full, LockTimeout, NoSpace, NotAQueue
 
 EXAMPLES = """
@@ -169,9 +171,13 @@ class _BatchWriter:
     def _put_one(self, entry: framing.Entry, headers: dict[str, str] | None) -> None:
         if headers and (problem := framing.headers_problem(headers)):
             raise exit_codes.InvalidInput(problem)
+        body = entry.body
+        if headers and once.CHECK in headers and (encrypt := self._queue._encode):
+            body = Ciphertext(encrypt(body))
+            headers = once.for_body(headers, entry.body, body)
         try:
             seq = self._queue.put(
-                entry.body,
+                body,
                 self._block,
                 self._timeout,
                 on_full="drop" if self._drop else "raise",

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from mpqueue._model import extension, layout
+from mpqueue._model import extension, layout, once
 from mpqueue._model.content import checksum
 from mpqueue._model.extension import HEADERS_MAX, KEY_MAX
 from mpqueue._util.json_bytes import text_or_base64
@@ -625,7 +625,7 @@ def _json_encoder(locate: Locator, fields: Mapping[str, str]) -> Encoder:
     end = f", {_members(fields)}}}\n" if fields else "}\n"
 
     def encode(item: Any, body: bytes) -> bytes:
-        headers = item.headers
+        headers = item.headers and once.for_body(item.headers, item.body, body)
         before = after = ""
         # A QueueRecord has `due_at`, but a delivered Item does not.
         if (due_at := getattr(item, "due_at", None)) is not None:

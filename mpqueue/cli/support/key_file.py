@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import mpqueue
 from mpqueue import _native
-from mpqueue._model import extension, layout
+from mpqueue._model import extension, layout, once
 from mpqueue._util.paths import absolute
 from mpqueue.cli.support import arguments, exit_codes, output, queues
 from mpqueue.codecs import Aes, Bytes, Codec, registry
@@ -281,7 +281,10 @@ def decrypted(record: QueueRecord, decryptor: Decryptor | None) -> QueueRecord:
         entries[layout.EXT_KEY] = key
     if history := entries.get(layout.EXT_HISTORY):
         entries[layout.EXT_HISTORY] = map_failures(history, decryptor.fields.decrypt_reason)
-    return record._replace(body=decrypted_body(record, decryptor), extension=entries)
+    body = decrypted_body(record, decryptor)
+    if (headers := once.for_body(record.headers, record.body, body)) is not record.headers:
+        entries[layout.EXT_HEADERS] = extension.pack_headers(headers)
+    return record._replace(body=body, headers=headers, extension=entries)
 
 
 def map_failures(history: bytes, convert: Callable[[str], str]) -> bytes:

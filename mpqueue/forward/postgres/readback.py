@@ -8,6 +8,7 @@ from uuid import UUID
 
 from psycopg import errors
 
+from mpqueue._model import once
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.sql.database import text as as_text
 from mpqueue.forward.postgres.corruption import FORCE_INDEX_SCAN
@@ -15,7 +16,6 @@ from mpqueue.forward.postgres.row_security import select
 from mpqueue.forward.record import Record
 from mpqueue.forward.sink import SinkRefused
 from mpqueue.forward.watchdog import Watchdog
-from mpqueue.pipeline import ONCE_ID
 
 _PAGE = 20_000
 _PAGE_BYTES = 16 << 20
@@ -111,10 +111,11 @@ def compare(session: Any, queue: UUID, batch: Sequence[Record]) -> set[Offset]:
 
 
 def _lacks(text: str | bytes | None, headers: Mapping[str, str]) -> bool:
-    # Ignore the ONCE_ID header, which identifies the duplicates of an item. A queue that was
-    # restored from a backup adds this header to items that the original queue sent without it.
+    # Ignore the headers that identify the duplicates of an item. For example, a queue that was
+    # restored from a backup adds `once-id` to items that the original queue sent without it.
+    names = headers.keys() - {once.ID, once.CHECK}
     try:
         stored = json.loads(as_text(text)) if text else {}
-        return any(stored[name] != value for name, value in headers.items() if name != ONCE_ID)
+        return any(stored[name] != headers[name] for name in names)
     except ValueError, KeyError, TypeError:
         return True

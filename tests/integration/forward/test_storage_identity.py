@@ -11,7 +11,7 @@ import mpqueue
 from brokers import Nats
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once, run_server
-from mpqueue import pipeline
+from mpqueue._model import once
 from mpqueue.forward import Forwarder, SinkRefused, SinkUnavailable, open_sink
 from test_forward_model import simulation
 from test_forwarder import MemorySink, run
@@ -157,7 +157,7 @@ def test_returning_to_a_sink_does_not_clear_the_loss_of_another(open_queue: Open
 
 def test_a_copied_once_id_does_not_make_readers_drop_an_item(open_queue: OpenQueue) -> None:
     q, sink = open_queue(), MemorySink()
-    headers = pipeline._with_identity("key", b"original", {})
+    headers = once.with_id("key", b"original", {})
     for body in (b"original", b"different"):
         q.put(body, headers=headers)
     for _ in ("send", "resend"):

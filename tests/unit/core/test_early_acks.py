@@ -20,6 +20,7 @@ from conftest import OpenQueue, RunPython
 from mpqueue import pipeline
 from mpqueue._checks import uncommitted
 from mpqueue._core import retries
+from mpqueue._model import once
 from mpqueue.aio import AsyncQueue
 from mpqueue.inbox import Inbox
 from mpqueue.stores import MemoryStore, StoreQueue
@@ -267,7 +268,7 @@ def test_an_inbox_refuses_a_copy_that_it_would_discard(q: Any, tmp_path: Path, k
     if kind == "frozendict" and sys.version_info < (3, 15):
         pytest.skip("requires Python 3.15")
     mapping = getattr(builtins, kind, MappingProxyType)
-    q.put(b"job", headers=pipeline._with_identity("order", b"job", {}))
+    q.put(b"job", headers=once.with_id("order", b"job", {}))
     with (
         closing(sqlite3.connect(tmp_path / "app.db")) as connection,
         q.consumer() as consumer,

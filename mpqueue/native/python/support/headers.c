@@ -7,6 +7,7 @@
 #include "python/support/headers.h"
 
 #include "python/support/extension.h"
+#include "python/support/state.h"
 
 #define ENTRY_HEADER 4u /* u16 type, u16 length */
 
@@ -71,11 +72,12 @@ int headers_encode(PyObject *headers, uint8_t **ext, uint16_t *ext_length)
 {
     *ext = nullptr;
     *ext_length = 0;
-    /* Copy the pairs to a tuple, because a mapping's items() method may return a list that another
-     * thread can change. */
-    PyObject *list = PyMapping_Items(headers);
-    PyObject *pairs = list ? PyList_AsTuple(list) : nullptr;
-    Py_XDECREF(list);
+    /* Any other mapping may have several values for one name, which header_dict() refuses. */
+    PyObject *dict = PyDict_CheckExact(headers)
+                         ? Py_NewRef(headers)
+                         : function_call("mpqueue._model.extension", "header_dict", "(O)", headers);
+    PyObject *pairs = dict ? PyDict_Items(dict) : nullptr;
+    Py_XDECREF(dict);
     if (!pairs) {
         if (PyErr_ExceptionMatches(PyExc_AttributeError))
             PyErr_Format(PyExc_TypeError, "headers must be a mapping of str to str, not %R",
@@ -83,7 +85,7 @@ int headers_encode(PyObject *headers, uint8_t **ext, uint16_t *ext_length)
         return -1;
     }
     uint8_t *buffer = nullptr;
-    Py_ssize_t count = PyTuple_Size(pairs);
+    Py_ssize_t count = PyList_Size(pairs);
     if (count == 0)
         goto empty;
     buffer = PyMem_Malloc(EXTENSION_MAX);
@@ -93,7 +95,7 @@ int headers_encode(PyObject *headers, uint8_t **ext, uint16_t *ext_length)
     }
     size_t end = ENTRY_HEADER;
     for (Py_ssize_t i = 0; i < count; i++)
-        if (!(end = pair_append(buffer, end, PyTuple_GetItem(pairs, i))))
+        if (!(end = pair_append(buffer, end, PyList_GetItem(pairs, i))))
             goto failed;
     put_u16(buffer, MPQ_EXT_HEADERS);
     put_u16(buffer + 2, end - ENTRY_HEADER);
