@@ -444,14 +444,15 @@ class Prober:
         # name, so that the error can also report any of them that the sink has lost.
         return Probe(state, (), gaps=self._check_bases(plan.state, plan.bases)[2], unused=True)
 
-    def _look_up(self, uuid: str, state: State, name: str = "") -> Position:
+    def _look_up(self, uuid: str, state: State, name: str = "", highest: bool = False) -> Position:
         """Return the position of the sink's last record under the queue UUID `uuid`, or 0.
 
         A nonempty `name` replaces `state.name`. A missing stream or table is an error only for the
-        queue's current UUID.
+        queue's current UUID. With `highest`, records from before a rewind of the offset count too.
         """
         try:
-            return position_of(self._open(uuid, unconfirmed(state), former_name=name))
+            last = position_of(self._open(uuid, unconfirmed(state), former_name=name))
+            return max(last, position_of(self._sink._offset_before_rewind())) if highest else last
         except SinkUnavailable as error:
             if uuid == self._queue.uuid or not _is_deleted(error):
                 raise
@@ -504,7 +505,8 @@ class Prober:
         for (uuid, epoch), name in product(self._run.offsets.ancestors, names):
             # `_check_bases()` reports a refusal if the original is known to have used this sink.
             with suppress(SinkRefused):
-                if epoch >= before.origin and (last := self._look_up(uuid, state, name)) > after:
+                last = epoch >= before.origin and self._look_up(uuid, state, name, highest=True)
+                if last > after:
                     yield watch_original(after, last, epoch, state.sink, uuid, name)
 
     def _departures(self) -> Departures:

@@ -302,6 +302,10 @@ class BaseSink(Sink):
         """Return whether the sink's table has gained a partition since `receipt` was issued."""
         return False
 
+    def _offset_before_rewind(self) -> Offset | None:
+        """Return the highest sink offset that a forwarder has lowered on purpose, or None."""
+        return None
+
     def _ends_with_other_item(self, expected: Iterator[Record]) -> bool:
         """Return whether the sink's last record is known to differ from the queue's at that offset.
 

@@ -64,6 +64,7 @@ _FAST_CHUNK = 256
 _INVALID = {"Nats-Rollup": "invalid"}
 _RECALL_VERSION = (2, 9)  # The oldest NATS version with which `_recall()` was tested.
 _ID = "Nats-Msg-Id"
+_NOT_NEW = {"duplicate", "from_batch"}  # These fields mark the response for an existing message.
 _OVERLOADED = "too many requests"  # The server's error if the stream's input buffer is full.
 _REPLICATION_POLL_S = 0.02
 
@@ -136,6 +137,10 @@ class Publisher:
         # value, the publisher concludes that one of its own fast batches stored the original. The
         # record then counts as stored, even if a reader has since removed it from the stream.
         self._first_batch_after = math.inf
+        self._attempted: Offset = (0, 0)  # The highest offset that this connection may have sent.
+        self._is_retry = False  # Whether the current send began at or below `_attempted`.
+        # The stream sequence numbers that the server remembered after the current fast batch.
+        self._recalled: set[int] = set()
         self._serial = False  # Whether the stream's settings rule out fast batches.
         self._size = GAP_SEARCH_LIMIT  # The maximum number of records in the next fast batch.
         # Whether the cluster may have rejected an earlier attempt to send the next record. The
@@ -214,8 +219,10 @@ class Publisher:
 
         async def recall(ids: Sequence[str]) -> list[int]:
             seqs = await self._await(self._recall(ids), timeout_s)
+            self._recalled.update(filter(None, seqs))
             return [seq if seq and seq > self._first_batch_after else 0 for seq in seqs]
 
+        self._begin(batch)
         before = self.totals
         self._first_batch_after = min(self._first_batch_after, before.last_seq)
         salts, acks = await self._split(batch)
@@ -238,6 +245,31 @@ class Publisher:
             await self._check()  # Raise if the messages were read from another leader or stream.
         self._resize(grow)
         return list(takewhile(bool, map(acks.get, range(len(batch)))))
+
+    def find_reuse(self, confirmed: int, acks: list[Any], tried: bool) -> str:
+        """Return an error message if the last send reused a stream sequence number, or else "".
+
+        A new message always gets a number above `confirmed`, the highest number that the stream had
+        confirmed before the send. A lower number proves that the stream was rolled back.
+
+        `acks` is the result of the send. `tried` is true if an earlier connection may have sent the
+        records. A record that was sent before can have any number, so it is then ignored.
+        """
+        if tried or self._is_retry:
+            seqs = {ack["seq"] for ack in acks if not ack.keys() & _NOT_NEW} - self._recalled
+        else:
+            seqs = {ack["seq"] for ack in acks} | self._recalled
+        if (lowest := min(seqs, default=math.inf)) > confirmed:
+            return ""
+        return (
+            f"the stream {self._stream} was rolled back; it had confirmed message {confirmed}, but "
+            f"has now stored a later item as message {lowest}"
+        )
+
+    def _begin(self, batch: Sequence[Record]) -> None:
+        """Prepare the data that `find_reuse()` needs about the send of `batch`."""
+        self._is_retry, self._recalled = batch[0].offset <= self._attempted, set()
+        self._attempted = max(self._attempted, batch[-1].offset)
 
     async def _split(self, batch: Sequence[Record]) -> tuple[dict[int, int], dict[int, Any]]:
         """Separate the records to send from those that the subject already has.
@@ -314,6 +346,7 @@ class Publisher:
         the records before. The result is never empty. Raise RecordRefused if the first record is
         too large, and SinkUnavailable for other failures.
         """
+        self._begin(batch)
         self._may_be_rejected = False
         self._resize(grow=True)
         salts, acks = await self._split(batch)

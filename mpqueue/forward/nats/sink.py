@@ -775,14 +775,17 @@ class NatsSubject(BaseSink):
         highest = await self._publisher.inventory.read(batch[0].offset)
         resent = batch[0].offset <= max(self._resend_until, self._repair_until, highest)
         after = predecessors(batch, self._last, self.receipt, self._state.last_seq, resent)
+        tried = resent or batch[0].offset[1] <= self._source.sent_until
         if not self._publisher.is_fast(batch):
             acks = await self._publisher.send(batch, after, self.write_timeout, resent)
             await self._check_nothing_discarded(acks)
         else:
-            tried = resent or batch[0].offset[1] <= self._source.sent_until
             acks = await self._publisher.send_fast(batch, after, self.write_timeout, tried)
-            if not acks:
-                return await self._send(batch[:1])
+        # A restore can happen after the check that precedes the batch, so check again afterward.
+        if reuse := self._publisher.find_reuse(Receipt.unpack(self.receipt).seq, acks, tried):
+            raise self._refusal(reuse, SinkChanged)
+        if not acks:
+            return await self._send(batch[:1])
         fresh = sum(not ack.get("duplicate") for ack in acks)
         self._already_stored += len(acks) - fresh
         self._baselines[self._subject] = self._baselines[self._subject].after_send(fresh)

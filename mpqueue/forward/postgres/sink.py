@@ -58,7 +58,7 @@ from mpqueue._model.offset import Offset
 from mpqueue._sinks.sql.database import WeakDurability
 from mpqueue._sinks.sql.database import text as as_text
 from mpqueue._sinks.sql.postgres import Postgres
-from mpqueue.forward.postgres import last_write, readback, requirements, row_security, rows
+from mpqueue.forward.postgres import last_write, readback, requirements, rewind, row_security, rows
 from mpqueue.forward.postgres.connection_errors import is_permanent, one_line, to_sink_error
 from mpqueue.forward.postgres.copy import COLUMNS, Copy
 from mpqueue.forward.postgres.corruption import CORRUPT, is_corruption, read_newest_row
@@ -104,17 +104,13 @@ _TABLES = {
     "mpq_message": "queue uuid, epoch bigint, seq bigint, payload bytea NOT NULL, headers json, "
     "enqueued_at timestamptz NOT NULL, PRIMARY KEY (queue, epoch, seq)",
 }
-# _RESET sets every queue's offset to 0 before mpq_message is created. It does nothing if that table
-# exists, because another forwarder may have just created the table and written to it.
-_RESET = "UPDATE mpq_source SET epoch = 0, next_seq = 0 WHERE to_regclass('mpq_message') IS NULL"
 # This statement stores a text, such as the list of omitted items, in an extra row of mpq_source.
 # The row describes no queue, so its column `host` is free to hold the text.
 _SET_EXTRA = (
     "INSERT INTO mpq_source (queue, name, host) VALUES (%s, %s, %s) "
     "ON CONFLICT (queue) DO UPDATE SET host = EXCLUDED.host"
 )
-_REWIND = "UPDATE mpq_source SET epoch = %s, next_seq = %s WHERE queue = %s AND %s"
-_REPAIR = f"WITH rewind AS ({_REWIND}) {_SET_EXTRA}"
+_REPAIR = f"{rewind.CLAUSE} {_SET_EXTRA}"
 _OMITTED = "(omitted)"
 _COPY = f"COPY {COLUMNS} FROM STDIN (FORMAT BINARY); ".encode()
 _COPY_SOURCE = b"COPY mpq_source (queue) FROM STDIN (FORMAT BINARY)"
@@ -302,7 +298,7 @@ class PostgresTables(BaseSink):
             if self._options.create:
                 requirements.check_schema_usage(self._session)
                 for table, columns in _TABLES.items():
-                    reset = [_RESET] if table == "mpq_message" else []
+                    reset = [rewind.RESET] if table == "mpq_message" else []
                     create = f"CREATE TABLE IF NOT EXISTS {table} ({columns})"
                     # Do not fail here if the table exists and is unlogged. last_offset() refuses
                     # such a table later, unless --allow-weak was passed.
@@ -405,6 +401,10 @@ class PostgresTables(BaseSink):
 
     def _has_outgrown(self, receipt: int) -> bool:
         return has_new_partition(receipt, self.receipt)
+
+    def _offset_before_rewind(self) -> Offset | None:
+        with self._errors(), self._watchdog.limit():
+            return rewind.highest_before(self._session, self._queue)
 
     def _ends_with_other_item(self, expected: Iterator[Record]) -> bool:
         own = next(expected, None)
@@ -548,7 +548,7 @@ class PostgresTables(BaseSink):
             before, last = (self._table, self._location), (epoch, next_seq - 1)
             with self._errors(), self._watchdog.limit():
                 extra = self._repair_key, "(repair)", uuid.uuid4().hex
-                self._commit(_REPAIR, [epoch, next_seq, self._queue, resend, *extra])
+                self._commit(_REPAIR, [self._queue, resend, epoch, next_seq, *extra])
                 # The table's identity in `receipt` includes the random value that was just stored
                 # in mpq_source. Call this method again only to update `receipt`.
                 self._table_was_replaced(last)

@@ -482,6 +482,30 @@ def test_a_skip_for_a_replaced_table_covers_the_items_that_were_put_after_the_ba
     assert "0 lost" in forward_once(url, path=copy)
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("rewind", ["resend", "create", "another queue"])
+def test_a_rewind_does_not_hide_the_loss_of_items_that_were_put_after_the_backup(
+    schema: Schema, forward_once: ForwardOnce, tmp_path: Path, rewind: str
+) -> None:
+    (q, url, client), copy = schema, tmp_path / "copy"
+    q.put(b"before")
+    forward_once(url)
+    mpqueue.backup(q.path, copy)
+    q.put_many([b"after"] * 3)
+    forward_once(url)
+    if rewind == "resend":
+        client.execute("TRUNCATE mpq_message")
+        with mock.patch.object(Reconciler, "_decide", side_effect=SinkRefused("interrupted")):
+            forward_once(url, "--acked=resend", path=copy, code=7)
+    else:
+        client.execute("DROP TABLE mpq_message")
+    if rewind == "another queue":
+        with mpqueue.Queue(tmp_path / "other") as other:
+            forward_once(url, "--create", path=other.path)
+    assert "at most 4 lost" in forward_once(url, "--create", "--acked=resend", path=copy, code=5)
+    assert "0 lost" in forward_once(url, path=copy)
+
+
 def test_the_new_items_of_a_restored_queue_do_not_replace_those_of_the_original() -> None:
     """If the original queue has rebooted since the backup, both queues use the same epoch."""
     first, last = position_of((2, 11)), position_of((2, 15))

@@ -325,3 +325,42 @@ def test_a_stream_from_a_history_that_a_rollback_has_erased_does_not_hide_a_gap(
     fail_back()
     assert main(["forward", snapshot, nats.url, "--once"]) == 7 or b"1" in stored_bodies(nats)
     mpqueue.destroy(snapshot)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("consumed", [False, True])
+def test_a_batch_that_arrives_after_a_restore_does_not_hide_it(
+    nats: Nats, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, consumed: bool
+) -> None:
+    """The stream has only the queue's subject, so it has no restore marker."""
+    from mpqueue.forward.nats import fast_batch, sink
+
+    async def restore_and_send(self: Any, batch: Any) -> int:
+        if restores:
+            await asyncio.to_thread(restores.pop())
+        return await send(self, batch)
+
+    async def consume_and_verify(*arguments: Any) -> list[int]:
+        await asyncio.to_thread(nats.call, lambda js: js.purge_stream("mpq"))
+        return await verify(*arguments)
+
+    # Recent servers give a restored snapshot a new creation time, but not restored files.
+    monkeypatch.setattr(sink, "hash_created", lambda text: 1)
+    q, items = open_queue(retain=3600), [b"%d" % number for number in range(12)]
+    stream = {"name": "mpq", "subjects": [f"mpq.spool.{q.uuid}"], "allow_batched": True}
+    nats.call(lambda js: js._api_request("$JS.API.STREAM.CREATE.mpq", json.dumps(stream).encode()))
+    forward = ["forward", str(q.path), nats.url, "--once"]
+    q.put(items[0])
+    assert main(forward) == 0
+    restores = [take_snapshot(nats)]
+    q.put_many(items[1:3])
+    assert main(forward) == 0
+    q.put_many(items[3:])
+    send, verify = sink.NatsSubject._send, fast_batch.verify
+    with monkeypatch.context() as patch:
+        patch.setattr(sink.NatsSubject, "_send", restore_and_send)
+        if consumed:
+            patch.setattr(fast_batch, "verify", consume_and_verify)
+        assert (main(forward), len(q)) == (7, 9)
+    assert main([*forward, "--acked=resend"]) == 0
+    assert set(items[1:]) <= stored_bodies(nats)
