@@ -138,7 +138,7 @@ def test_a_late_repair_does_not_rewind_the_sink(
     Forwarder(q, link.sink).run(once=True)
     with broker.client() as client:
         client.execute("TRUNCATE mpq_message")
-        link.stop_at = lambda data: b"WITH rewind" in data and not link.held
+        link.stop_at = lambda data: b"WITH old" in data and not link.held
         with pytest.raises(SinkUnavailable):
             Forwarder(q, link.sink, acked="resend", on_warning=print).run(once=True)
         Forwarder(q, link.sink, acked="resend", on_warning=print).run(once=True)

@@ -204,7 +204,7 @@ def test_incompatible_postgres_table_is_refused(
     with postgres.client() as client:
         client.execute("CREATE SCHEMA other CREATE TABLE mpq_source (a int)")
     url = postgres.url + "&options=-csearch_path%3Dother"
-    assert 'column "epoch"' in forward_once(url, "--create", code=7)
+    assert 'column "name"' in forward_once(url, "--create", code=7)
 
 
 def test_unreachable_nats_is_reported(q: mpqueue.Queue, forward_once: ForwardOnce) -> None:
