@@ -452,7 +452,9 @@ class Prober:
         """
         try:
             last = position_of(self._open(uuid, unconfirmed(state), former_name=name))
-            return max(last, position_of(self._sink._offset_before_rewind())) if highest else last
+            old = position_of(self._sink._offset_before_rewind()) if highest else 0
+            is_counted = any(after < old <= until for after, until in self._file.retracted)
+            return last if is_counted else max(last, old)
         except SinkUnavailable as error:
             if uuid == self._queue.uuid or not _is_deleted(error):
                 raise

@@ -364,7 +364,9 @@ class QueueHandler(logging.handlers.QueueHandler):
 
 def _describe(error: Exception, path: str) -> str:
     """Return the cause of a failed put, for the warning about dropped records."""
-    if isinstance(error, mpqueue.Full | mpqueue.NoSpace):
+    if isinstance(error, mpqueue.NoSpace):
+        return f"the disk of {path} was full"
+    if isinstance(error, mpqueue.Full):
         return f"{path} was full"
     if isinstance(error, mpqueue.TooLarge):
         return f"a record was too large for {path}"

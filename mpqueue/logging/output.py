@@ -8,6 +8,7 @@ An output's *backlog* is the list of its writes that have failed or are waiting 
 import contextlib
 import copy
 import hashlib
+import io
 import logging
 import logging.handlers
 import os
@@ -17,6 +18,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Literal
 
+from mpqueue._util import compressed
 from mpqueue.logging import files
 from mpqueue.logging.record import is_feedback
 
@@ -46,6 +48,10 @@ class AsynchronousMethod(TypeError):
 
 class HandlerIsClosed(ConnectionError):
     """A handler is closed or has no destination, so it would discard the record."""
+
+
+class StreamCannotFlush(ConnectionError):
+    """A handler writes to a compressor that keeps the records in memory until it is closed."""
 
 
 class LoggerHasNoHandlers(ConnectionError):
@@ -299,6 +305,11 @@ class Output:
                 f"{self.handler!r} would discard the record; enable the logger and give it a "
                 "handler"
             )
+        if form := _unflushable_format(self.handler):
+            raise StreamCannotFlush(
+                f"{self.handler!r} cannot flush its {form} stream, so a crash would lose the "
+                "record; use gzip or compression.zstd, or compress the file after it is rotated"
+            )
 
     def _flush(self, record: Any) -> None:
         if hasattr(self.handler, "flush"):
@@ -329,6 +340,15 @@ def check_result(handler: Any, name: str, result: Any) -> Any:
         result.close()
         output.errors.append(AsynchronousMethod(handler, name))
     return result
+
+
+def _unflushable_format(handler: Any) -> str:
+    """Return "xz" or "bzip2" if a stream handler has output in such a compressor, or else ""."""
+    if getattr(type(handler), "flush", None) is not logging.StreamHandler.flush:
+        return ""
+    file: Any = getattr(getattr(handler, "stream", None), "buffer", None)
+    form = "" if type(file) is io.BufferedWriter else compressed.format_of(type(file))
+    return form if form in ("xz", "bzip2") and not file.closed and file.tell() else ""
 
 
 def _discards(handler: Any) -> bool:

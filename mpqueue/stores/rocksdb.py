@@ -26,7 +26,7 @@ from mpqueue.stores.entry import DEAD_LETTERS, ITEMS, META, is_meta
 from mpqueue.stores.headroom import Headroom, disk_full
 from mpqueue.stores.session import Database
 
-_LEFTOVERS = r"LOCK|LOG(\.old\.\d+)?|IDENTITY|MANIFEST-\d+|\d+\.dbtmp|rocksdict-config\.json"
+_LEFTOVERS = r"LOCK|LOG\.old\.\d+|IDENTITY|MANIFEST-\d+|\d+\.dbtmp|rocksdict-config\.json"
 _DATA_FILES = r"CURRENT|IDENTITY|MANIFEST-\d+|\d+\.(log|sst|ldb|blob)"
 # The RocksDB messages that indicate corruption. "Invalid argument" is one, because the store always
 # passes valid options, so the fault must be in the OPTIONS file. A missing manifest is another,
@@ -81,6 +81,18 @@ def _pair_at(cursor: Any) -> tuple[bytes, bytes] | None:
     return (cursor.key(), cursor.value()) if cursor.valid() else None
 
 
+def _leftovers(path: str) -> str:
+    """Return a pattern for the names of the files that an interrupted creation can leave in `path`.
+
+    RocksDB eventually deletes a file named LOG, so that name is included only if the file is empty
+    or begins with one of RocksDB's timestamps.
+    """
+    with contextlib.suppress(OSError), open(f"{path}/LOG", "rb") as log:
+        if not re.match(rb"\0|\Z|\d{4}/\d\d/\d\d-\d\d:", log.read(16)):
+            return _LEFTOVERS
+    return f"LOG|{_LEFTOVERS}"
+
+
 class RocksdbStore:
     """A `Store` in the default column family of a RocksDB database.
 
@@ -132,7 +144,7 @@ class RocksdbStore:
 
         self._has_garbage = True  # Keys may have been deleted since the last compaction.
         with headroom.reporting_full_disk(), self._guard:
-            prepare_directory(self.path, "CURRENT", _LEFTOVERS, self._why_foreign)
+            prepare_directory(self.path, "CURRENT", _leftovers(self.path), self._why_foreign)
             # RocksDB cannot be reopened after the process daemonizes, because the old instance
             # cannot be closed safely. After a fork, its background threads are gone. If only the
             # descriptors were closed, those threads would still use the old descriptor numbers.

@@ -24,6 +24,8 @@ from mpqueue.stores.session import Database
 
 _SELECT = "SELECT key, value FROM pairs WHERE key"
 _TABLE = "pairs (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID"
+# The first bytes of an unused, rollback or write-ahead journal (sqlite.org/fileformat.html).
+_JOURNAL_STARTS = b"", b"\0\0\0", b"\xd9\xd5\x05", b"\x37\x7f\x06"
 # The disk space to set aside for draining the queue. A SQLite checkpoint copies about 4 MiB.
 _HEADROOM = 8 << 20
 # The disk space that opening needs, for the -shm file and the first pages of a new database.
@@ -117,9 +119,26 @@ def _is_corruption(error: Exception) -> bool:
     return code in codes or isinstance(error, UnicodeDecodeError)
 
 
+def _has_foreign_content(path: str) -> bool:
+    """Return whether `path` is a file that is neither a journal nor a write-ahead log of SQLite."""
+    if file_type(path) != stat.S_IFREG:
+        return False
+    with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
+        return file.read(3) not in _JOURNAL_STARTS
+    return False
+
+
 def _refuse_foreign(path: str) -> None:
     """Raise NotAQueue unless `path` is missing, empty or a store. Nothing is written."""
     if not (kind := file_type(path)):
+        # SQLite deletes these files when it creates a database. Test for the database again,
+        # because another process may have just created it.
+        for other in f"{path}-journal", f"{path}-wal":
+            if _has_foreign_content(other) and not file_type(path):
+                raise NotAQueue(
+                    f"{path}: creating the database would delete {other}; nothing was changed. "
+                    "Move that file, or give the store another name"
+                )
         return
     problem = "not an SQLite database"
     # Do not open a file of one byte with SQLite, which would treat it as empty and overwrite it.

@@ -19,6 +19,7 @@ _COLUMNS = (
     {"queue", "name", "host", "epoch", "next_seq"},  # The forwarder's mpq_source.
     {"queue", "epoch", "seq", "payload", "enqueued_at"},  # mpq_message or one of its partitions.
 )
+_STORE = "pairs", {"key", "value"}  # The table of a SqliteStore, whose name is fixed.
 # On SQLite, Outbox.watch() creates helper tables that are named OUTBOX_TABLE_SUFFIX.
 _HELPER_SUFFIXES = "_mirror", "_candidate", "_rowids"
 
@@ -59,7 +60,8 @@ def _keep_tables(context: object, upgrade: Any) -> None:
     kept = set()
     for (schema, name), columns in dropped.items():
         is_helper = name.startswith(outboxes) and name.endswith(_HELPER_SUFFIXES)
-        if is_helper or any(columns >= each for each in _COLUMNS):
+        is_store = (name, columns) == _STORE
+        if is_helper or is_store or any(columns >= each for each in _COLUMNS):
             _log.info("Keeping table %r, because it belongs to mpqueue", name)
             kept.add((schema, name))
     upgrade.ops[:] = [

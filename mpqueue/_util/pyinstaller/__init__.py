@@ -15,7 +15,14 @@ _LIBRARIES = (
     "rocksdict",
 )
 # The rest of mpqueue never imports these modules, and they have large dependencies.
-_OMITTED = ("mpqueue.__main__", "mpqueue.cli", "mpqueue.django", "mpqueue.otel", __name__)
+_OMITTED = (
+    "mpqueue.__main__",
+    "mpqueue.cli",
+    "mpqueue.django",
+    "mpqueue.otel",
+    "mpqueue._sinks.sql.alembic_plugin",
+    __name__,
+)
 
 
 def hook_dirs() -> list[str]:

@@ -506,6 +506,20 @@ def test_a_rewind_does_not_hide_the_loss_of_items_that_were_put_after_the_backup
     assert "0 lost" in forward_once(url, path=copy)
 
 
+@pytest.mark.extended
+def test_a_restored_queue_does_not_repeat_a_loss_that_was_counted_before_its_backup(
+    schema: Schema, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    (q, url, client), copy = schema, tmp_path / "copy"
+    q.put(b"lost")
+    forward_once(url)
+    client.execute("DROP TABLE mpq_message")
+    with mock.patch("mpqueue.forward.history.missing_records", return_value=(x for x in ())):
+        assert "1 lost" in forward_once(url, "--create", code=5)
+    mpqueue.backup(q.path, copy)
+    assert "0 lost" in forward_once(url, "--trust-backup", path=copy)
+
+
 def test_the_new_items_of_a_restored_queue_do_not_replace_those_of_the_original() -> None:
     """If the original queue has rebooted since the backup, both queues use the same epoch."""
     first, last = position_of((2, 11)), position_of((2, 15))

@@ -1,5 +1,7 @@
 """A migration that Alembic generates does not drop mpqueue's tables."""
 
+from pathlib import Path
+
 import pytest
 import sqlalchemy
 from alembic.autogenerate import compare_metadata
@@ -10,6 +12,7 @@ from databases import Backend
 from mpqueue.forward.postgres.sink import _TABLES
 from mpqueue.inbox import Inbox
 from mpqueue.outbox import Outbox
+from mpqueue.stores import SqliteStore
 
 
 @pytest.mark.parametrize("outbox", ["mpqueue_outbox", "events"])
@@ -34,3 +37,11 @@ def test_autogenerate_drops_only_the_applications_tables(
     engine.dispose()
 
     assert {(kind, each.name) for kind, each in changes} == {("remove_table", x) for x in own}
+
+
+def test_autogenerate_keeps_the_table_of_a_store(tmp_path: Path) -> None:
+    SqliteStore(tmp_path / "store").close()
+    engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/store")
+    with engine.connect() as database:
+        assert compare_metadata(MigrationContext.configure(database), sqlalchemy.MetaData()) == []
+    engine.dispose()

@@ -762,3 +762,15 @@ def test_a_failed_start_leaves_the_listener_stopped(open_queue: OpenQueue) -> No
     with listener:
         pass
     assert written.got == ["kept"]
+
+
+@pytest.mark.parametrize(("form", "queued"), [("lzma", 2), ("bz2", 2), ("gzip", 0)])
+def test_records_stay_queued_if_the_compressor_cannot_flush(
+    open_queue: OpenQueue, tmp_path: Path, form: str, queued: int
+) -> None:
+    _log(q := open_queue(), "first", "second")
+    with pytest.importorskip(form).open(tmp_path / "log", "at") as stream:
+        handler = logging.StreamHandler(stream)
+        with mock.patch.object(handler, "handleError"), QueueListener(q, handler):
+            pass
+    assert len(q) == queued

@@ -351,3 +351,16 @@ def test_an_item_can_be_moved_after_max_item_is_lowered() -> None:
         assert q.dead.redrive() == 1
         with consumer.reserve_many(1)[0] as item:
             assert item.value == b"large"
+
+
+@pytest.mark.parametrize("name", ["work-journal", "work-wal", "work/LOG"])
+def test_a_new_store_does_not_delete_a_file_with_a_reserved_name(tmp_path: Path, name: str) -> None:
+    (notes := tmp_path / name).parent.mkdir(exist_ok=True)
+    notes.write_text("my notes")
+    kind = stores.SqliteStore
+    if name.endswith("LOG"):
+        pytest.importorskip("rocksdict")
+        kind = stores.RocksdbStore
+    with pytest.raises(NotAQueue, match=notes.name):
+        kind(tmp_path / "work")
+    assert notes.read_text() == "my notes"
