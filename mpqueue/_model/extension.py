@@ -61,6 +61,9 @@ def header_dict(headers: Mapping[str, str]) -> dict[str, str]:
     The multidicts of web frameworks allow several values, but `dict()` would keep only one.
     """
     pairs = list(headers.items())
+    for pair in pairs:
+        if not isinstance(pair, tuple) or len(pair) != 2:
+            raise TypeError(f"header {pair!r} must have a str name and a str value")
     copy = dict(pairs)
     # Some multidicts repeat a name in items(), and others reveal the values only in getlist().
     names = [name for name, _ in pairs]

@@ -130,7 +130,9 @@ def test_complete_line_is_yielded_before_end_of_input() -> None:
     os.close(reading)
 
 
-ITEM = SimpleNamespace(seq=7, id="u:1:7", enqueued_at=1.5, attempts=1, headers={"k": "v"}, key=None)
+ITEM = SimpleNamespace(
+    seq=7, id="u:1:7", enqueued_at=1.5, attempts=1, headers={"k": "v"}, key=None, body=b""
+)
 
 
 @pytest.mark.parametrize("body", [b"", b"text\nwith lines", "h\u00e9".encode(), b"\xff\xfe\x00"])
