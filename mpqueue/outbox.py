@@ -29,7 +29,12 @@ from mpqueue._core.stall import Stall
 from mpqueue._model import extension, once
 from mpqueue._sinks.sql import adapters, sqlite_early_triggers, sqlite_triggers
 from mpqueue._sinks.sql import database as _database
-from mpqueue._sinks.sql.database import Connection, TransactionError, WeakDurability
+from mpqueue._sinks.sql.database import (
+    Connection,
+    OutboxConnection,
+    TransactionError,
+    WeakDurability,
+)
 from mpqueue._sinks.sql.outbox_checks import (
     HIDDEN,
     INCOMPLETE,
@@ -75,6 +80,7 @@ class Outbox:
     Args:
         connection: A sqlite3 or synchronous psycopg 3 connection that is not in a transaction.
             With Django, pass `django.db.connection` or an element of `django.db.connections`.
+            With SQLAlchemy, pass a synchronous `Session`, `scoped_session` or `Connection`.
         table: The outbox table, which is created if necessary.
         allow_weak: Accept database settings under which a power cut can undo a commit whose
             items have already been relayed.
@@ -93,9 +99,9 @@ class Outbox:
     """
 
     def __init__(
-        self, connection: Connection, *, table: str = _TABLE, allow_weak: bool = False
+        self, connection: OutboxConnection, *, table: str = _TABLE, allow_weak: bool = False
     ) -> None:
-        self._database = adapters.wrap(connection)
+        self._database = adapters.wrap_for_outbox(connection)
         self._name = table
         self._database.table(table)
         _database.require_durable(self._database, allow_weak)

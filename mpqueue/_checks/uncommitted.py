@@ -305,6 +305,14 @@ def record_row(connection_id: int, is_uncommitted: Callable[[], bool]) -> None:
     _record(connection_id, is_uncommitted, _IN_TRANSACTION)
 
 
+def has_uncommitted_row(before: int) -> bool:
+    """Return whether an Outbox.add() call since `puts_started()` was `before` is uncommitted."""
+    return any(
+        number > before and advice is _IN_TRANSACTION and is_uncommitted()
+        for number, is_uncommitted, advice in list(_own_puts().values())
+    )
+
+
 def record_interrupted_command() -> None:
     """Prevent the ack of the caller's item, because a signal has killed one of its commands."""
     _record(_COMMAND, lambda: _ABANDONED, _INTERRUPTED)

@@ -5,6 +5,7 @@ and a value, and is padded to a multiple of 8 bytes. See docs/reference/format.m
 """
 
 import struct
+from collections import Counter
 from collections.abc import Mapping
 
 Failure = tuple[int, str]
@@ -60,6 +61,8 @@ def header_dict(headers: Mapping[str, str]) -> dict[str, str]:
 
     The multidicts of web frameworks allow several values, but `dict()` would keep only one.
     """
+    if not hasattr(headers, "items"):
+        raise TypeError(f"headers must be a mapping of str to str, not {headers!r}")
     pairs = list(headers.items())
     for pair in pairs:
         if not isinstance(pair, tuple) or len(pair) != 2:
@@ -70,7 +73,7 @@ def header_dict(headers: Mapping[str, str]) -> dict[str, str]:
     if getlist := getattr(headers, "getlist", None):
         names += [name for name, value in pairs if len(each := getlist(name)) > 1 and value in each]
     if len(names) > len(copy):
-        name = max(names, key=names.count)
+        name = Counter(names).most_common(1)[0][0]
         raise ValueError(
             f"header {name!r} has several values, but an item can store only one; nothing was put. "
             "Join the values into one string, or pass dict(headers.items()) to keep one of them"

@@ -266,7 +266,7 @@ def _run_jobs(
                 report = Report("unwritable", position, cause, errno=lasting.errno)
             connections.free_discarded_sessions()
             connections.free_discarded_connections()
-            if databases.has_open_writes():
+            if databases.has_open_writes() or uncommitted.has_uncommitted_row(before):
                 report = report._replace(left_writes=True)
         end.end_output()
         if report is not None:

@@ -51,9 +51,9 @@ from mpqueue.exceptions import Corrupt, MpqueueError, Sealed
 from mpqueue.forward.choice import Choice
 from mpqueue.forward.feed import Batch, Feed
 from mpqueue.forward.pacer import Pacer
-from mpqueue.forward.probe import Run
 from mpqueue.forward.reconcile import Reconciler
 from mpqueue.forward.record import DecryptedRecords, Record, Records, Undecryptable, batches
+from mpqueue.forward.run import Run
 from mpqueue.forward.sink import (
     BaseSink,
     LoginFailed,

@@ -70,9 +70,9 @@ from mpqueue.exceptions import CodecError
 from mpqueue.forward import history
 from mpqueue.forward.feed import Feed
 from mpqueue.forward.forwarder import Forwarder
-from mpqueue.forward.probe import address_of
 from mpqueue.forward.reconcile import Reconciler
 from mpqueue.forward.record import Record, Records, Source
+from mpqueue.forward.run import address_of
 from mpqueue.forward.sink import BaseSink, RecordRefused, SinkChanged, SinkRefused, WriteConflict
 from mpqueue.pipeline import ONCE_ID
 

@@ -26,13 +26,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from copy import copy
 from functools import partial
-from itertools import product
-from typing import Any, NamedTuple
+from typing import Any
 
-from mpqueue import _native
-from mpqueue._core.forward_state import StateFile, name_of
+from mpqueue._core.forward_state import name_of
 from mpqueue._core.ledger_recovery import possibly_sent
-from mpqueue._core.queue import Queue
 from mpqueue._model.forwarding import messages, reconciliation
 from mpqueue._model.forwarding.bases import (
     Base,
@@ -45,7 +42,6 @@ from mpqueue._model.forwarding.bases import (
     end_of,
     places,
     skip_until,
-    watch_original,
     without_skips,
 )
 from mpqueue._model.forwarding.destination import Plan, Switch, after_restore, unconfirmed
@@ -64,46 +60,20 @@ from mpqueue._model.forwarding.ledger import (
 )
 from mpqueue._model.forwarding.messages import Doubt, Problem, Reason
 from mpqueue._model.forwarding.omissions import Omissions
+from mpqueue._model.forwarding.originals import Originals
 from mpqueue._model.forwarding.questions import Questions
 from mpqueue._model.forwarding.reconciliation import Facts, Probe, Range
 from mpqueue._model.offset import Offset
-from mpqueue._sinks.offsets import Offsets
 from mpqueue._util import descriptors
 from mpqueue.codecs.encrypted import is_encrypted
 from mpqueue.forward import history
 from mpqueue.forward.omissions import OmissionList
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import BaseSink, SinkChanged, SinkError, SinkRefused, SinkUnavailable
+from mpqueue.forward.run import Run, address_of
+from mpqueue.forward.sink import SinkChanged, SinkError, SinkRefused, SinkUnavailable
 
 _NO_END: Position = 1 << 128
 _Rewind = Callable[[Callable[[Iterator[Offset]], Position], Iterator[Record]], Position]
-
-
-def address_of(sink: BaseSink) -> str:
-    """Return a hash of the sink's address, which identifies the sink in the state file."""
-    destination = sink.name if sink.address is None else sink.address
-    return f"{_native.xxh64(destination.encode(errors='surrogateescape')):016x}"
-
-
-class Run(NamedTuple):
-    """The objects, options and callbacks of one run of a `Forwarder`."""
-
-    queue: Queue[Any]
-    offsets: Offsets
-    sink: BaseSink
-    file: StateFile
-    name: str | None
-    strict: bool
-    trust_backup: bool
-    # Returns the value of --acked, or None once the first connection has succeeded.
-    acked: Callable[[], str | None]
-    # Is called with the summary of each possible loss to which the forwarder applies --acked.
-    on_choice: Callable[[str], object]
-    # Is called with the number of records that the sink deleted before its readers processed them.
-    on_removed: Callable[[int], object]
-    warn: Callable[[str], object]
-    heartbeat: Callable[[], object]
-    count_all: Callable[[Iterator[Record]], int]  # Counts records, and sends heartbeats meanwhile.
 
 
 class Prober:
@@ -141,6 +111,8 @@ class Prober:
         self._inexact_gaps: set[Range] = set()
         self.limit: Callable[[], AbstractContextManager[object]] = nullcontext
         """Returns a context manager, such as a time limit, that surrounds opening the sink."""
+        self.originals: Originals | None = None
+        """What the last probe learned about the records that were sent after a backup."""
         self.unverified: dict[str, None] = {}
         """Phrases that describe what the sink could not verify. The dict is an ordered set."""
 
@@ -170,11 +142,18 @@ class Prober:
             has_departures=bool(file.departures),
         )
 
+    @property
+    def known_watches(self) -> list[Watch]:
+        """The watches to save if the probe fails: the saved ones, and any that it has found."""
+        saved = self._file.watches
+        return self.originals.added_to(saved, self._file.state) if self.originals else saved
+
     def probe(self) -> Probe:
         """Open the sink and read its offset, without changing the ledger."""
         self.questions = self.questions._replace(doubt=0, renaming=False)
         self._omissions.clear()
         self._inexact_gaps.clear()
+        self.originals = None
         self.unverified, self._removed_unread, self._is_elsewhere = {}, {}, False
         queue, found = self._queue, self._destination()
         if found.unused and self.questions.acked is None:
@@ -182,13 +161,16 @@ class Prober:
             # depend on --acked, which was not passed, so there is nothing more to check.
             return found
         state = own = found.state
-        watches = *self._file.watches, *(watch for watch, _ in found.watched)
-        watches += tuple(self._watch_forgotten(state))
-        later = [*filter(self._is_dismissed, watches), *self._watch_originals(state)]
+        watches = [*self._file.watches, *(watch for watch, _ in found.watched)]
+        watches += self._watch_forgotten(state)
+        originals = self.originals = self._find_originals(state)
+        watches = originals.absorb(watches)
+        later = [*filter(self._is_dismissed, watches)]
         watched = [self._check_watch(found, watch) for watch in watches if watch not in later]
         saved, bases, gaps = self._check_bases(state, found.bases)
         # Check these after the bases, for which --acked skip may have accepted a replaced table.
         watched += [self._check_watch(found, watch._replace(receipt=0)) for watch in later]
+        watched += originals.check(found.bases, partial(self._check_watch, found))
         # If --acked skip has just told the forwarder to stop checking one of the queue's former
         # names, also drop every `Watch` (another kind of checked range) under that name.
         abandoned = places(found.bases) - places(saved)
@@ -495,21 +477,16 @@ class Prober:
             after = position_of((epoch, offset_of(after)[1]))
         return [Watch(after, last, records, state.sink, uuid, before.name)]
 
-    def _watch_originals(self, state: State) -> Iterator[Watch]:
-        """After a restore, yield watches for the records that were sent since the backup.
-
-        The restored queue lacks most of those records, so the sink may have the only copies.
-        """
-        before, after = self._file.state, self._ledger.confirmed
-        if before.origin >= state.origin or self._sink._shared_with_backups:
-            return
-        names = dict.fromkeys(filter(None, (before.name, state.name)))
-        for (uuid, epoch), name in product(self._run.offsets.ancestors, names):
-            # `_check_bases()` reports a refusal if the original is known to have used this sink.
-            with suppress(SinkRefused):
-                last = epoch >= before.origin and self._look_up(uuid, state, name, highest=True)
-                if last > after:
-                    yield watch_original(after, last, epoch, state.sink, uuid, name)
+    def _find_originals(self, state: State) -> Originals:
+        """After a restore, look for the records that were sent since the backup."""
+        before = self._file.state
+        originals = Originals(before, state, self._ledger.confirmed, self._run.offsets.ancestors)
+        if not self._sink._shared_with_backups:
+            for uuid, name in originals.places:
+                # `_check_bases()` reports a refusal if the original is known to have used the sink.
+                with suppress(SinkRefused):
+                    originals.note_last(uuid, name, self._look_up(uuid, state, name, highest=True))
+        return originals
 
     def _departures(self) -> Departures:
         """Return the saved `Base` ranges of each destination used so far, including the last run's.
@@ -612,6 +589,8 @@ class Prober:
             verify = partial(history.verified_until, self._queue, self._ledger)
             records = self._records_between(0, self._ledger.confirmed)
             self._require_resendable(max(after, rewind(verify, records)))
+        if choice == "resend" and self.originals and doubt is not Doubt.FORMER_PRIMARY:
+            self.originals.note_loss(uuid, name, self._sink._count_after_receipt())
         if choice:
             self._run.on_choice(self._sink_problem)
         return choice

@@ -49,8 +49,9 @@ from mpqueue.exceptions import CodecError, KeyMismatch
 from mpqueue.forward import history
 from mpqueue.forward.feed import Batch
 from mpqueue.forward.omissions import OmissionList
-from mpqueue.forward.probe import Prober, Run
+from mpqueue.forward.probe import Prober
 from mpqueue.forward.record import PlainRecords, Record, latest_time
+from mpqueue.forward.run import Run
 from mpqueue.forward.sink import SinkError, SinkLost, SinkRefused, SinkUnavailable
 
 _LOOKAHEAD = 1 << 16
@@ -440,7 +441,7 @@ class Reconciler:
             if (missing := self.prober.count_missing_after(error)) > file.state.missing:
                 file.save(file.state._replace(missing=missing))
             bases = tuple(base._replace(receipt=distrust(base.receipt)) for base in file.bases)
-            watches = [each._replace(receipt=distrust(each.receipt)) for each in file.watches]
+            watches = [x._replace(receipt=distrust(x.receipt)) for x in self.prober.known_watches]
             state = file.state._replace(receipt=distrust(file.state.receipt))
             if isinstance(error, (SinkRefused, SinkLost)):
                 doubt = join_scopes(state.in_doubt, self.prober.save_doubt())

@@ -306,6 +306,13 @@ class BaseSink(Sink):
         """Return the highest sink offset that a forwarder has lowered on purpose, or None."""
         return None
 
+    def _count_after_receipt(self) -> int:
+        """Return an upper bound on the records stored since `Source.receipt` was issued, or 0.
+
+        A sink needs this method only if removing all of its records also erases its offset.
+        """
+        return 0
+
     def _ends_with_other_item(self, expected: Iterator[Record]) -> bool:
         """Return whether the sink's last record is known to differ from the queue's at that offset.
 

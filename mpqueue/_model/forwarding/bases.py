@@ -16,8 +16,6 @@ from mpqueue._model.forwarding.ledger import (
     Span,
     count_possible,
     invalidated,
-    offset_of,
-    position_of,
 )
 
 
@@ -276,18 +274,6 @@ def watches_for(ledger: Ledger, bases: Bases, after: Position, sink: str) -> lis
             place = sink, base.uuid, base.name
             watches.append(Watch(start, base.position, records, *place, base.receipt))
     return watches
-
-
-def watch_original(
-    after: Position, last: Position, last_epoch: int, sink: str, uuid: str, name: str
-) -> Watch:
-    """Return a `Watch` for the records that a queue sent after the backup of it was taken.
-
-    The backup had confirmed the records up to `after`, and its epoch was `last_epoch`. `last` is
-    the position of the sink's last record under the original queue's `uuid` and `name`.
-    """
-    records = count_possible(Span(after + 1, last, offset_of(last)[1]).clip(after, last))
-    return Watch(after, last, records, sink, uuid, name, 0, position_of((last_epoch + 1, 0)))
 
 
 def without_skips(bases: Bases) -> Bases:

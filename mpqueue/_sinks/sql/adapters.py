@@ -4,9 +4,10 @@ import sqlite3
 import sys
 from typing import cast
 
-from mpqueue._sinks.sql.database import Connection, Database
+from mpqueue._sinks.sql.database import Connection, Database, OutboxConnection
 from mpqueue._sinks.sql.django_connection import DjangoConnection, alias_of
 from mpqueue._sinks.sql.postgres import Postgres
+from mpqueue._sinks.sql.sqlalchemy_connection import SqlAlchemyConnection, is_sqlalchemy
 from mpqueue._sinks.sql.sqlite import Sqlite
 
 
@@ -15,6 +16,13 @@ def wrap(connection: Connection) -> Database:
     if (alias := alias_of(connection)) is None:
         return wrap_driver(connection)
     return cast(Database, DjangoConnection(alias, wrap_driver))
+
+
+def wrap_for_outbox(connection: OutboxConnection) -> Database:
+    """Like `wrap()`, but also accept a SQLAlchemy session or connection."""
+    if is_sqlalchemy(connection):
+        return cast(Database, SqlAlchemyConnection(connection, wrap_driver))
+    return wrap(cast(Connection, connection))
 
 
 def wrap_driver(connection: Connection) -> Database:

@@ -19,7 +19,7 @@ _COLUMNS = (
     {"queue", "name", "host", "epoch", "next_seq"},  # The forwarder's mpq_source.
     {"queue", "epoch", "seq", "payload", "enqueued_at"},  # mpq_message or one of its partitions.
 )
-_STORE = "pairs", {"key", "value"}  # The table of a SqliteStore, whose name is fixed.
+_STORE_DEFINITION = "CREATE TABLE pairs (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID"
 # On SQLite, Outbox.watch() creates helper tables that are named OUTBOX_TABLE_SUFFIX.
 _HELPER_SUFFIXES = "_mirror", "_candidate", "_rowids"
 
@@ -47,6 +47,14 @@ class _Plugin(ModuleType):
 PLUGIN = _Plugin(__name__)
 
 
+def _is_store_file(context: Any) -> bool:
+    """Return whether the database's table "pairs" was created by a `SqliteStore`."""
+    if context.dialect.name != "sqlite":
+        return False
+    query = "SELECT sql FROM sqlite_master WHERE name = 'pairs'"
+    return bool(context.connection.exec_driver_sql(query).scalar() == _STORE_DEFINITION)
+
+
 def _keep_tables(context: object, upgrade: Any) -> None:
     """Remove the operations that drop mpqueue's tables and their indexes from `upgrade`."""
     from alembic.operations.ops import DropTableOp, ModifyTableOps
@@ -60,7 +68,7 @@ def _keep_tables(context: object, upgrade: Any) -> None:
     kept = set()
     for (schema, name), columns in dropped.items():
         is_helper = name.startswith(outboxes) and name.endswith(_HELPER_SUFFIXES)
-        is_store = (name, columns) == _STORE
+        is_store = name == "pairs" and _is_store_file(context)
         if is_helper or is_store or any(columns >= each for each in _COLUMNS):
             _log.info("Keeping table %r, because it belongs to mpqueue", name)
             kept.add((schema, name))

@@ -29,9 +29,14 @@ if TYPE_CHECKING:
     class _DjangoConnection(Protocol):
         def ensure_connection(self) -> None: ...
 
+    class _SqlAlchemyConnection(Protocol):
+        def scalars(self, statement: Any, /) -> Any: ...
+
     Connection = sqlite3.Connection | psycopg.Connection[Any] | _DjangoConnection
+    OutboxConnection = Connection | _SqlAlchemyConnection
 else:
     Connection = Any  # psycopg may not be installed, so its types cannot be named at run time.
+    OutboxConnection = Any
 
 # The maximum length of the name of a table that mpqueue creates. It leaves space for suffixes
 # within PostgreSQL's limit of 63 bytes.

@@ -156,6 +156,14 @@ def for_stream(receipt: int, created: int) -> int:
     return receipt if not receipt or Receipt.unpack(receipt).created == created else NO_EVIDENCE
 
 
+def count_after(receipt: int, last_seq: int) -> int:
+    """Return how many messages the stream has stored after the one that `receipt` confirms.
+
+    `last_seq` is the stream's last sequence number. The result is 0 if there is no valid receipt.
+    """
+    return max(0, last_seq - seq) if (seq := Receipt.unpack(receipt).seq) else 0
+
+
 def find_displacement(saved: Receipt, confirmed: Offset, found: Offset | None, end: int) -> str:
     """Check that the last confirmed message still has its stream sequence number, `saved.seq`.
 

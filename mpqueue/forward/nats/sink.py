@@ -42,6 +42,7 @@ from mpqueue.forward.nats.readback import ReadBacks
 from mpqueue.forward.nats.reads import parse_info
 from mpqueue.forward.nats.receipt import (
     Receipt,
+    count_after,
     find_displacement,
     for_stream,
     hash_created,
@@ -159,6 +160,9 @@ class NatsSubject(BaseSink):
     def _ends_with_other_item(self, expected: Iterator[Record]) -> bool:
         seq = Receipt.unpack(self.receipt).seq
         return any(self._run(self._messages.ends_with_other_item(each, seq)) for each in expected)
+
+    def _count_after_receipt(self) -> int:
+        return count_after(self.receipt, self._state.last_seq)
 
     def _next_batch(self, records: Sequence[Record]) -> Sequence[Record]:
         return retention.before_oversized(records, self._size_max) or records[:1]

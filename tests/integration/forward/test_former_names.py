@@ -15,8 +15,9 @@ from brokers import Broker, Nats, Redis
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, broker, forward_once, run_server
 from mpqueue._core.forward_state import StateFile
-from mpqueue._model.forwarding.bases import Base, watch_original
+from mpqueue._model.forwarding.bases import Base
 from mpqueue._model.forwarding.ledger import Ledger, Span, position_of
+from mpqueue._model.forwarding.originals import watch_original
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkRefused, SinkUnavailable, open_sink
 from mpqueue.forward.postgres import sink as postgres_sink

@@ -13,8 +13,8 @@ from forward_rig import ForwardOnce, forward_once
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkRefused, SinkUnavailable, open_sink
 from mpqueue.forward.postgres.copy import Copy
-from mpqueue.forward.probe import address_of
 from mpqueue.forward.reconcile import Reconciler
+from mpqueue.forward.run import address_of
 from test_final_checks import after_the_first_batch
 from test_forwarder import MemorySink
 from test_refusals import Schema, postgres, schema, trigger

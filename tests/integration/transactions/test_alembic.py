@@ -20,8 +20,9 @@ def test_autogenerate_drops_only_the_applications_tables(
     backend: Backend, open_queue: OpenQueue, outbox: str
 ) -> None:
     connection = backend.connect(autocommit=True)
-    own = {"effects", "orders", "orders_mirror", "events_archive"}
-    for table in own - {"effects"}:
+    own = {"effects", "orders", "orders_mirror", "events_archive", "pairs"}
+    connection.execute("CREATE TABLE pairs (key TEXT PRIMARY KEY, value TEXT)")
+    for table in own - {"effects", "pairs"}:
         connection.execute(f"CREATE TABLE {table} (id TEXT PRIMARY KEY, body TEXT UNIQUE)")
     Outbox(connection, table=outbox).watch("orders")
     with open_queue().consumer() as consumer:

@@ -129,6 +129,8 @@ def test_a_header_with_several_values_is_refused(
         }[route]
         with pytest.raises(ValueError, match="header 'tag' has several values"):
             put(kind(PAIRS))
+        with pytest.raises(TypeError, match="must be a mapping"):
+            put(PAIRS)
         assert (len(queue), len(store)) == (1, 0)
         put(kind(PAIRS[:2]))
         item.ack()

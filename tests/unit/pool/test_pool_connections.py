@@ -19,6 +19,7 @@ import pytest
 import mpqueue
 from databases import Backend
 from mpqueue._pool.connections import was_unusable
+from mpqueue.outbox import Outbox
 from pool_rig import Rig
 from pool_rig import rig as rig
 
@@ -355,3 +356,29 @@ def test_a_wrapped_error_is_recognized() -> None:
     assert was_unusable(group)
     # In this case, another task of the same job has aborted the transaction.
     assert not was_unusable(ExceptionGroup("tasks", [errors.DivisionByZero(), refusal]))
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("rolls_back", [False, True])
+def test_the_next_job_does_not_commit_the_outbox_row_of_a_failed_job(
+    rig: Rig, backend: Backend, rolls_back: bool
+) -> None:
+    db: Any = None
+    outbox: Any = None
+
+    def initialize() -> None:
+        nonlocal db, outbox
+        outbox = Outbox(db := backend.connect())
+
+    def handle(number: int) -> None:
+        outbox.add(b"%d" % os.getpid())
+        if number == 1:
+            if rolls_back:
+                db.rollback()
+            raise mpqueue.Reject("declined")
+        db.commit()
+
+    rig.q.put_many(range(3))
+    summary = rig.run(handle, processes=1, start_method="fork", initializer=initialize)
+    pids = backend.admin.execute("SELECT body FROM mpqueue_outbox").fetchall()
+    assert (summary.done, len(pids), len(set(pids))) == (2, 2, 1 if rolls_back else 2)

@@ -1,0 +1,117 @@
+"""Account for the records that a queue sent after the backup from which this queue was restored.
+
+The queue that was backed up is called the *original*. The restored queue's ledger does not list the
+original's later records, so they cannot be resent, and the sink may have the only copies. The first
+successful connection after the restore creates a `Watch` for them, which later connections check.
+
+I1  A record that any run has seen in the sink stays accounted for, even if that run fails.
+I2  If the sink may have lost the original's records, and the operator passes --acked resend, the
+    later records count as lost. The sink's content after the loss must not become the baseline.
+"""
+
+from collections.abc import Callable, Iterable
+from itertools import product
+
+from mpqueue._model.forwarding.bases import Bases, Watch, checked
+from mpqueue._model.forwarding.forward_file import State
+from mpqueue._model.forwarding.ledger import Position, Span, count_possible, offset_of, position_of
+
+Checked = tuple[Watch, Position | None]
+"""A `Watch`, and the position up to which the sink has its records."""
+
+
+class Originals:
+    """The evidence that one probe of the sink gathers about the original's later records.
+
+    Args:
+        before: The state file's header. If its queue was not just restored, there is no evidence.
+        state: The same header, adapted to this run's sink, name and UUID.
+        confirmed: The position of the last record that the state file lists as confirmed.
+        ancestors: The UUID and last epoch of each queue from which this one descends.
+    """
+
+    def __init__(
+        self, before: State, state: State, confirmed: Position, ancestors: Iterable[tuple[str, int]]
+    ) -> None:
+        self._before, self._state, self._after = before, state, confirmed
+        is_new = before.origin < state.origin
+        self._epochs = {uuid: end for uuid, end in ancestors if is_new and end >= before.origin}
+        names = dict.fromkeys(filter(None, (before.name, state.name)))
+        self.places = list(product(self._epochs, names))
+        """Each pair of a UUID and a name under which the original may have sent records."""
+        self._last = dict.fromkeys(self.places, confirmed)
+        self._lost: set[tuple[str, str]] = set()
+
+    def note_last(self, uuid: str, name: str, last: Position) -> None:
+        """Note that the sink has had the original's records up to the position `last`."""
+        self._last[uuid, name] = max(last, self._last[uuid, name])
+
+    def note_loss(self, uuid: str, name: str, records: int) -> None:
+        """Note that the operator treats the records under `uuid` and `name` as lost (I2).
+
+        `records` is an upper bound on the records that the sink has stored since the backup. It is
+        used only if no run has seen any of them.
+        """
+        if (uuid, name) in self._last:
+            self._lost.add((uuid, name))
+            if self._last[uuid, name] == self._after:
+                self._last[uuid, name] += records
+
+    def absorb(self, watches: Iterable[Watch]) -> list[Watch]:
+        """Take over the watches that a failed run has saved (I1), and return the other ones."""
+        others = []
+        for watch in watches:
+            if self._is_own(watch):
+                self.note_last(watch.uuid, watch.name, watch.until)
+            else:
+                others.append(watch)
+        return others
+
+    def added_to(self, saved: list[Watch], header: State) -> list[Watch]:
+        """Return the watches to save after a failure, given the state file's watches and header.
+
+        Nothing is added for a new sink address, which the operator may not use again.
+        """
+        if header.origin >= self._state.origin or header.sink != self._state.sink:
+            return saved
+        return [*self.absorb(saved), *self._watches()]
+
+    def check(self, bases: Bases, examine: Callable[[Watch], Checked]) -> list[Checked]:
+        """Check the later records with `examine`, after the ranges in `bases` have been checked."""
+        before, results = self._before, list[Checked]()
+        examined = {(base.uuid, base.name or self._state.name) for base in checked(bases)}
+        # The backup's receipt reveals a loss that happened before this run. It belongs to the
+        # original's UUID and name. If `bases` has those, the sink has already evaluated it.
+        has_receipt = self._after and before.sink == self._state.sink
+        owner = next(iter(self._epochs), ""), before.name
+        for watch in self._watches():
+            if (place := (watch.uuid, watch.name)) in self._lost:
+                results.append((watch, 0))
+            elif has_receipt and place == owner and place not in examined:
+                results.append(examine(watch._replace(receipt=before.receipt)))
+            else:
+                results.append(examine(watch))
+        return results
+
+    def _is_own(self, watch: Watch) -> bool:
+        is_later = watch.shared_until and watch.after == self._after
+        return bool(is_later) and (watch.uuid, watch.name) in self._last
+
+    def _watches(self) -> list[Watch]:
+        return [
+            watch_original(self._after, last, self._epochs[uuid], self._state.sink, uuid, name)
+            for (uuid, name), last in self._last.items()
+            if last > self._after
+        ]
+
+
+def watch_original(
+    after: Position, last: Position, last_epoch: int, sink: str, uuid: str, name: str
+) -> Watch:
+    """Return a `Watch` for the records that a queue sent after the backup of it was taken.
+
+    The backup had confirmed the records up to `after`, and its epoch was `last_epoch`. `last` is
+    the position of the sink's last record under the original queue's `uuid` and `name`.
+    """
+    records = count_possible(Span(after + 1, last, offset_of(last)[1]).clip(after, last))
+    return Watch(after, last, records, sink, uuid, name, 0, position_of((last_epoch + 1, 0)))

@@ -1,0 +1,123 @@
+"""A restored queue counts the items that were sent after its backup if the sink has lost them.
+
+In each test, the loss happens before the restored queue's first run.
+"""
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mpqueue
+from brokers import Nats, Redis
+from conftest import OpenQueue
+from forward_rig import ForwardOnce, broker, forward_once
+from test_nats_removals import create_stream, nats, server
+from test_refusals import Schema, postgres, schema
+
+__all__ = ["broker", "forward_once", "nats", "postgres", "schema", "server"]  # fixtures
+
+pytestmark = pytest.mark.extended
+LATER = 5  # The number of items that are put after the backup.
+
+
+def back_up_and_continue(q: mpqueue.Queue, forward_once: ForwardOnce, url: str, copy: Path) -> None:
+    mpqueue.backup(q.path, copy)
+    q.put_many([b"after"] * LATER)
+    forward_once(url)
+
+
+def lost_in(output: str) -> int:
+    return int(re.findall(r"(\d+) lost by the sink", output)[-1])
+
+
+@pytest.mark.parametrize("keep", [0, 1])
+@pytest.mark.parametrize("choice", ["resend", "skip"])
+def test_a_purge_of_unread_messages(
+    nats: Nats,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    tmp_path: Path,
+    keep: int,
+    choice: str,
+) -> None:
+    q, copy = open_queue(retain=600), tmp_path / "copy"
+    forward_once(nats.url, "--create")
+    nats.call(lambda js: js.add_consumer("mpq", durable_name="reader"))
+    q.put(b"before")
+    forward_once(nats.url)
+    back_up_and_continue(q, forward_once, nats.url, copy)
+    nats.call(lambda js: js.purge_stream("mpq", keep=keep))
+    forward_once(nats.url, "--trust-backup", path=copy, code=7)
+    arguments = nats.url, "--trust-backup", f"--acked={choice}"
+    if choice == "resend":
+        assert lost_in(forward_once(*arguments, path=copy, code=5)) in (LATER, LATER + 1)
+    else:
+        assert lost_in(forward_once(*arguments, path=copy)) == 0
+    assert lost_in(forward_once(nats.url, path=copy)) == 0
+
+
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+@pytest.mark.parametrize("keep", [0, 1])
+def test_a_trimmed_stream_that_is_then_renamed(
+    broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path, keep: int
+) -> None:
+    q, copy = open_queue(retain=600), tmp_path / "copy"
+    q.put(b"before")
+    forward_once(broker.url)
+    with broker.client() as client:
+        key = f"mpq:spool:{q.uuid}"
+        client.xgroup_create(key, "readers", "0")
+        forward_once(broker.url)
+        back_up_and_continue(q, forward_once, broker.url, copy)
+        client.xtrim(key, maxlen=keep, approximate=False)
+        assert "RENAMENX" in forward_once(broker.url, "--trust-backup", path=copy, code=7)
+        client.renamenx(key, f"saved:{q.uuid}")
+    output = forward_once(broker.url, "--trust-backup", path=copy, code=5)
+    assert lost_in(output) in (LATER, LATER + 1)
+    assert lost_in(forward_once(broker.url, path=copy)) == 0
+
+
+@pytest.mark.parametrize("truncated", [False, True])
+def test_a_truncated_table_and_a_new_name(
+    schema: Schema, forward_once: ForwardOnce, tmp_path: Path, truncated: bool
+) -> None:
+    (q, url, client), copy = schema, tmp_path / "copy"
+    q.put(b"before")
+    forward_once(url)
+    back_up_and_continue(q, forward_once, url, copy)
+    if truncated:
+        client.execute("TRUNCATE mpq_message")
+    # The backup omits the first item, so it cannot be resent under the new name.
+    output = forward_once(url, "--name=new", "--acked=resend", path=copy, code=5)
+    assert lost_in(output) == 1 + LATER * truncated
+    assert lost_in(forward_once(url, path=copy)) == 0
+
+
+@pytest.mark.parametrize("retention", ["limits", "workqueue"])
+def test_messages_that_are_read_after_a_refused_run_are_not_lost(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path, retention: str
+) -> None:
+    async def read_all(js: Any) -> None:
+        subscription = await js.pull_subscribe_bind("reader", "mpq")
+        for _ in range(1 + LATER):
+            await (await subscription.fetch(1))[0].ack_sync()
+        await js.purge_stream("mpq")
+
+    q, copy = open_queue(), tmp_path / "copy"
+    create_stream(nats, retention=retention, subjects=[f"mpq.spool.{q.uuid}"])
+    nats.call(lambda js: js.add_consumer("mpq", durable_name="reader"))
+    q.put(b"before")
+    forward_once(nats.url)
+    back_up_and_continue(q, forward_once, nats.url, copy)
+    with mpqueue.Queue(copy) as restored:
+        subjects = [f"mpq.spool.{restored.uuid}"]
+    nats.call(lambda js: js.add_stream(name="restored", subjects=subjects))
+    try:
+        assert "--trust-backup" in forward_once(nats.url, path=copy, code=7)
+        nats.call(read_all)
+        assert lost_in(forward_once(nats.url, "--trust-backup", path=copy)) == 0
+        assert lost_in(forward_once(nats.url, path=copy)) == 0
+    finally:
+        nats.call(lambda js: js.delete_stream("restored"))
