@@ -17,6 +17,7 @@ from mpqueue._native import process_key
 from mpqueue._util import descriptors, linux
 from mpqueue._util.paths import absolute, file_type
 from mpqueue.exceptions import LockTimeout, NoSpace, NotAQueue, QueueRemoved
+from mpqueue.stores import locked_files
 from mpqueue.stores.base import CorruptionGuard, Op, corrupt_store
 from mpqueue.stores.entry import DEAD_LETTERS, ITEMS, keys_are_intact
 from mpqueue.stores.headroom import Headroom, disk_full, preallocate
@@ -59,6 +60,7 @@ class _Connection:
     def close(self) -> None:
         with self.lock:
             self._connection.close()
+        locked_files.close_unused()
 
 
 class _WalGuard:
@@ -79,8 +81,7 @@ class _WalGuard:
             # mode.
             return
         for suffix, start, length in _IN_USE_LOCKS:
-            file = descriptors.Descriptor(os.open(path + suffix, os.O_RDONLY), path + suffix)
-            self._files.append(file)
+            self._files.append(file := locked_files.acquire(path + suffix))
             linux.set_lock(file.fileno(), fcntl.F_RDLCK, start, length)
 
     def check_present(self) -> None:
@@ -104,11 +105,13 @@ class _WalGuard:
         return bool(self._files) and os.pread(self._files[0].fileno(), 1, 18) > b"\2"
 
     def close(self) -> None:
-        for file in self._files:
-            if self._process == process_key() and not (file.closed or file.lost):
-                # Unlock explicitly, because a forked child may share the descriptor.
+        files, self._files = self._files, []
+        for file in files:
+            if self._process == process_key() and not file.lost:
                 linux.set_lock(file.fileno(), fcntl.F_UNLCK, 0, 0)
-            file.close()
+                locked_files.release(file)
+            else:
+                file.close()
 
 
 def _is_corruption(error: Exception) -> bool:

@@ -364,3 +364,30 @@ def test_a_new_store_does_not_delete_a_file_with_a_reserved_name(tmp_path: Path,
     with pytest.raises(NotAQueue, match=notes.name):
         kind(tmp_path / "work")
     assert notes.read_text() == "my notes"
+
+
+def test_closing_a_store_keeps_the_locks_of_the_applications_connection(
+    tmp_path: Path, run_python: RunPython
+) -> None:
+    def open_files() -> list[Path]:
+        found = (each.resolve() for each in Path("/proc/self/fd").iterdir())
+        return [each for each in found if each.parent == tmp_path]
+
+    script = """
+        import sqlite3, sys
+        db = sqlite3.connect(sys.argv[1])
+        print(db.execute("SELECT count(*) FROM mine").fetchone()[0])
+        db.close()  # The last connection deletes the write-ahead log.
+    """
+    store = stores.SqliteStore(path := tmp_path / "db")
+    with closing(sqlite3.connect(path, autocommit=True)) as db:
+        db.execute("CREATE TABLE mine (x)")
+        store.close()
+        before = len(open_files())
+        for rows in range(3):
+            assert int(run_python(script, path)) == rows
+            db.execute("INSERT INTO mine VALUES (1)")
+            stores.SqliteStore(path).close()
+        assert len(open_files()) == before
+    stores.SqliteStore(path).close()
+    assert open_files() == []
