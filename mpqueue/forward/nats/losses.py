@@ -54,7 +54,7 @@ class Removals:
         changed = Tally(count_removed(state), self._digest).differs(saved)
         while True:
             listing = changed and can_list(state)
-            raw = await self._describe(subjects_filter=subject, deleted_details=listing)
+            raw = await self.count_subjects(subject, deleted_details=listing)
             state = parse_info(raw).state
             # If the response lists newly lost messages, its counters may omit them. Ask again.
             if changed and self.update(raw["state"] if listing else {}, state):
@@ -62,6 +62,24 @@ class Removals:
             self.tally = Tally(count_removed(state), self._digest)
             if changed or not (changed := self.tally.differs(saved)):
                 return raw
+
+    async def count_subjects(self, pattern: str, **arguments: Any) -> Any:
+        """Return the stream's raw description, with the message count of each matching subject.
+
+        `pattern` is a subject filter. `arguments` are further fields of the STREAM.INFO request.
+
+        The request always has a wildcard. For a literal filter, NATS 2.9 starts counting at the
+        block file that stored the subject's first message. Once that file is deleted, the server
+        reports no messages for the subject, so its stored messages would appear to be removed.
+        """
+        tokens = pattern.split(".")
+        if "*" in tokens or ">" in tokens:
+            return await self._describe(subjects_filter=pattern, **arguments)
+        raw = await self._describe(subjects_filter=".".join(["*", *tokens[1:]]), **arguments)
+        matches = raw["state"].get("subjects") or {}
+        subjects = {pattern: matches[pattern]} if pattern in matches else {}
+        raw["state"]["subjects"], raw["total"] = subjects, len(subjects)
+        return raw
 
     async def read_lost(self, state: Any) -> bool:
         """Read the list of lost messages, and return whether it has changed."""
@@ -107,7 +125,7 @@ class Removals:
         """
         states = {}
         for each in filters:
-            info = await self._describe(subjects_filter=each)
+            info = await self.count_subjects(each)
             if info.get("total") == len(info["state"].get("subjects", ())):
                 states[each] = info["state"]
         return states

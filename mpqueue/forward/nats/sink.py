@@ -253,7 +253,7 @@ class NatsSubject(BaseSink):
         """
         await self._topology.check()
         asked_at = monotonic()
-        raw = await self._describe(subjects_filter=self._subject)
+        raw = await self._removals.count_subjects(self._subject)
         checked_before = bool(self._leader)
         self._created, self._leader = hash_created(raw["created"]), leader_of(raw)
         found, settings = parse_info(raw), raw["config"]
