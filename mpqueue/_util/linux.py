@@ -451,11 +451,16 @@ def is_connected_to_self(descriptor: int) -> bool:
             return pid == os.getpid()
         # Compare only the ports, because the two ends can see an address as IPv4 and as IPv6.
         ports = own.getpeername()[1:2], own.getsockname()[1:2]
-        for name in os.listdir("/proc/self/fd"):
-            with contextlib.suppress(OSError, TypeError), borrowed(int(name)) as other:
+        for number in open_descriptors():
+            with contextlib.suppress(OSError, TypeError), borrowed(number) as other:
                 if (other.getsockname()[1:2], other.getpeername()[1:2]) == ports:
-                    return int(name) != descriptor
+                    return number != descriptor
     return False
+
+
+def open_descriptors() -> set[int]:
+    """Return this process's descriptor numbers, some of which may have been closed since."""
+    return set(map(int, os.listdir("/proc/self/fd")))
 
 
 def anonymous_file(name: str) -> int:

@@ -13,6 +13,7 @@ import contextlib
 import os
 
 from mpqueue._native import process_key
+from mpqueue._util import linux
 from mpqueue._util.descriptors import Descriptor
 
 # The idle descriptors, by (process key, device, inode). A forked child neither reuses nor closes
@@ -43,7 +44,7 @@ def close_unused() -> None:
         with contextlib.suppress(OSError):  # Another thread or the application has closed it.
             idle.add(each.fileno())
     try:
-        numbers = set(map(int, os.listdir("/proc/self/fd"))) - idle
+        numbers = linux.open_descriptors() - idle
     except OSError:  # Without the list, it is not safe to close anything.
         return
     in_use = set()

@@ -250,7 +250,8 @@ class Publisher:
         """Return an error message if the last send reused a stream sequence number, or else "".
 
         A new message always gets a number above `confirmed`, the highest number that the stream had
-        confirmed before the send. A lower number proves that the stream was rolled back.
+        confirmed before the send. A lower number proves that the stream was rolled back, which can
+        happen after the sink's last check before the send.
 
         `acks` is the result of the send. `tried` is true if an earlier connection may have sent the
         records. A record that was sent before can have any number, so it is then ignored.

@@ -130,6 +130,13 @@ class Receipt(NamedTuple):
         mask = (1 << _SERVER_BITS) - 1 & ~_SHARED
         return any(_hash(each, _SERVER_BITS) & mask == self.servers & mask for each in ids)
 
+    def count_after(self, last_seq: int) -> int:
+        """Return how many messages the stream has stored since this receipt, or 0 if it is empty.
+
+        `last_seq` is the stream's current last sequence number.
+        """
+        return max(0, last_seq - self.seq) if self.seq else 0
+
     def pack(self) -> int:
         """Return the receipt as one integer."""
         return sum(value << sum(_WIDTHS[:number]) for number, value in enumerate(self))
@@ -154,14 +161,6 @@ def for_stream(receipt: int, created: int) -> int:
     `created` is the hash of the current stream's creation time. A receipt of 0 is returned as is.
     """
     return receipt if not receipt or Receipt.unpack(receipt).created == created else NO_EVIDENCE
-
-
-def count_after(receipt: int, last_seq: int) -> int:
-    """Return how many messages the stream has stored after the one that `receipt` confirms.
-
-    `last_seq` is the stream's last sequence number. The result is 0 if there is no valid receipt.
-    """
-    return max(0, last_seq - seq) if (seq := Receipt.unpack(receipt).seq) else 0
 
 
 def find_displacement(saved: Receipt, confirmed: Offset, found: Offset | None, end: int) -> str:

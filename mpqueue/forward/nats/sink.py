@@ -42,7 +42,6 @@ from mpqueue.forward.nats.readback import ReadBacks
 from mpqueue.forward.nats.reads import parse_info
 from mpqueue.forward.nats.receipt import (
     Receipt,
-    count_after,
     find_displacement,
     for_stream,
     hash_created,
@@ -162,7 +161,7 @@ class NatsSubject(BaseSink):
         return any(self._run(self._messages.ends_with_other_item(each, seq)) for each in expected)
 
     def _count_after_receipt(self) -> int:
-        return count_after(self.receipt, self._state.last_seq)
+        return Receipt.unpack(self.receipt).count_after(self._state.last_seq)
 
     def _next_batch(self, records: Sequence[Record]) -> Sequence[Record]:
         return retention.before_oversized(records, self._size_max) or records[:1]
@@ -785,7 +784,6 @@ class NatsSubject(BaseSink):
             await self._check_nothing_discarded(acks)
         else:
             acks = await self._publisher.send_fast(batch, after, self.write_timeout, tried)
-        # A restore can happen after the check that precedes the batch, so check again afterward.
         if reuse := self._publisher.find_reuse(Receipt.unpack(self.receipt).seq, acks, tried):
             raise self._refusal(reuse, SinkChanged)
         if not acks:
