@@ -144,7 +144,7 @@ class Prober:
 
     @property
     def known_watches(self) -> list[Watch]:
-        """The watches to save if the probe fails: the saved ones, and any that it has found."""
+        """The saved watches, and any that the last probe has found after a restore."""
         saved = self._file.watches
         return self.originals.added_to(saved, self._file.state) if self.originals else saved
 
@@ -156,6 +156,7 @@ class Prober:
         self.originals = None
         self.unverified, self._removed_unread, self._is_elsewhere = {}, {}, False
         queue, found = self._queue, self._destination()
+        originals = self.originals = self._find_originals(found.state)
         if found.unused and self.questions.acked is None:
             # The new destination has none of this queue's records. The records that it should have
             # depend on --acked, which was not passed, so there is nothing more to check.
@@ -163,7 +164,6 @@ class Prober:
         state = own = found.state
         watches = [*self._file.watches, *(watch for watch, _ in found.watched)]
         watches += self._watch_forgotten(state)
-        originals = self.originals = self._find_originals(state)
         watches = originals.absorb(watches)
         later = [*filter(self._is_dismissed, watches)]
         watched = [self._check_watch(found, watch) for watch in watches if watch not in later]
@@ -589,8 +589,8 @@ class Prober:
             verify = partial(history.verified_until, self._queue, self._ledger)
             records = self._records_between(0, self._ledger.confirmed)
             self._require_resendable(max(after, rewind(verify, records)))
-        if choice == "resend" and self.originals and doubt is not Doubt.FORMER_PRIMARY:
-            self.originals.note_loss(uuid, name, self._sink._count_after_receipt())
+        if self.originals and doubt is not Doubt.FORMER_PRIMARY:
+            self.originals.note_doubt(uuid, name, self._sink._count_after_receipt(), choice)
         if choice:
             self._run.on_choice(self._sink_problem)
         return choice
@@ -679,6 +679,7 @@ class Prober:
             inherited=0 < share[1] < _NO_END,
             new_epoch=0 < state.epoch < queue._counter_stats().epoch,
             sends_as=(state.name, queue.uuid),
+            from_backup=bool(self.originals and (uuid, name) in self.originals.places),
         )
         source = source._replace(**fields)
         if queue._encode is not None:

@@ -239,8 +239,8 @@ class Reconciler:
             found = self._decide(self.prober.probe()).found
         missing = found.count_missing(self.ledger, self._possibly_sent) + found.forgotten
         if current:
-            # Read `State` only after the probe, during which logd can add to its count of lost
-            # records.
+            self._file.set_watches(self.prober.known_watches)
+            # Read `State` only now, because logd can count more lost records during the probe.
             saved = self._file.state
             self._omissions.note_lost_lines(found.position)
             behind = found.position < position_of(saved.offset)

@@ -176,6 +176,11 @@ class Source(NamedTuple):
     This pair differs from (`name`, `uuid`) if the sink is opened only to look for the records that
     the queue sent under a former name or UUID.
     """
+    from_backup: bool = False
+    """For the built-in sinks only. Whether `receipt` and `notes` come from a backup.
+
+    The sink may then have received and lost further records since they were saved.
+    """
 
     def count_possible(self, after: int, until: int) -> int:
         """Return an upper bound on the records that were sent. For the built-in sinks only.

@@ -39,42 +39,46 @@ class Originals:
         names = dict.fromkeys(filter(None, (before.name, state.name)))
         self.places = list(product(self._epochs, names))
         """Each pair of a UUID and a name under which the original may have sent records."""
-        self._last = dict.fromkeys(self.places, confirmed)
+        self._known: dict[tuple[str, str], Watch] = {}
+        self._seen: set[tuple[str, str]] = set()  # The places where this probe has found records.
         self._lost: set[tuple[str, str]] = set()
 
     def note_last(self, uuid: str, name: str, last: Position) -> None:
         """Note that the sink has had the original's records up to the position `last`."""
-        self._last[uuid, name] = max(last, self._last[uuid, name])
+        if last > self._after:
+            self._seen.add((uuid, name))
+            self._extend(uuid, name, last, self._state.sink)
 
-    def note_loss(self, uuid: str, name: str, records: int) -> None:
-        """Note that the operator treats the records under `uuid` and `name` as lost (I2).
+    def note_doubt(self, uuid: str, name: str, records: int, choice: str | None) -> None:
+        """Note that the sink may have lost records under `uuid` and `name`.
 
-        `records` is an upper bound on the records that the sink has stored since the backup. It is
-        used only if no run has seen any of them.
+        `choice` is the value of --acked that answers the report, or None. `records` is an upper
+        bound on the records that the sink has stored since the backup. It is needed if the loss has
+        erased the sink offset.
         """
-        if (uuid, name) in self._last:
-            self._lost.add((uuid, name))
-            if self._last[uuid, name] == self._after:
-                self._last[uuid, name] += records
+        if (place := (uuid, name)) not in self.places or choice == "skip":
+            return
+        if choice == "resend":
+            self._lost.add(place)
+        if records and place not in self._seen:
+            self._extend(uuid, name, self._after + records, self._state.sink)
 
     def absorb(self, watches: Iterable[Watch]) -> list[Watch]:
-        """Take over the watches that a failed run has saved (I1), and return the other ones."""
+        """Take over the watches that an earlier run has saved (I1), and return the other ones."""
         others = []
         for watch in watches:
-            if self._is_own(watch):
-                self.note_last(watch.uuid, watch.name, watch.until)
+            is_later = watch.shared_until and watch.after == self._after
+            if is_later and (watch.uuid, watch.name) in self.places:
+                self._extend(watch.uuid, watch.name, watch.until, watch.sink)
             else:
                 others.append(watch)
         return others
 
     def added_to(self, saved: list[Watch], header: State) -> list[Watch]:
-        """Return the watches to save after a failure, given the state file's watches and header.
-
-        Nothing is added for a new sink address, which the operator may not use again.
-        """
-        if header.origin >= self._state.origin or header.sink != self._state.sink:
+        """Return the watches to save, given the state file's current watches and header."""
+        if header.origin >= self._state.origin:  # The connection has succeeded since the probe.
             return saved
-        return [*self.absorb(saved), *self._watches()]
+        return [*self.absorb(saved), *self._known.values()]
 
     def check(self, bases: Bases, examine: Callable[[Watch], Checked]) -> list[Checked]:
         """Check the later records with `examine`, after the ranges in `bases` have been checked."""
@@ -84,7 +88,7 @@ class Originals:
         # original's UUID and name. If `bases` has those, the sink has already evaluated it.
         has_receipt = self._after and before.sink == self._state.sink
         owner = next(iter(self._epochs), ""), before.name
-        for watch in self._watches():
+        for watch in self._known.values():
             if (place := (watch.uuid, watch.name)) in self._lost:
                 results.append((watch, 0))
             elif has_receipt and place == owner and place not in examined:
@@ -93,16 +97,11 @@ class Originals:
                 results.append(examine(watch))
         return results
 
-    def _is_own(self, watch: Watch) -> bool:
-        is_later = watch.shared_until and watch.after == self._after
-        return bool(is_later) and (watch.uuid, watch.name) in self._last
-
-    def _watches(self) -> list[Watch]:
-        return [
-            watch_original(self._after, last, self._epochs[uuid], self._state.sink, uuid, name)
-            for (uuid, name), last in self._last.items()
-            if last > self._after
-        ]
+    def _extend(self, uuid: str, name: str, last: Position, sink: str) -> None:
+        """Make the watch for `uuid` and `name` cover the records that `sink` had up to `last`."""
+        if (known := self._known.get((uuid, name))) is None or known.until < last:
+            watch = watch_original(self._after, last, self._epochs[uuid], sink, uuid, name)
+            self._known[uuid, name] = watch
 
 
 def watch_original(

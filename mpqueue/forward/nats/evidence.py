@@ -14,6 +14,7 @@ from mpqueue._model.offset import Offset
 from mpqueue.forward.nats.chain import Link
 from mpqueue.forward.nats.consumers import Finding
 from mpqueue.forward.nats.receipt import DISTRUSTED, Receipt, hash_offset
+from mpqueue.forward.record import Source
 
 # These phrases describe what `forward --check` reports as unknown.
 UNVERIFIED = (
@@ -38,6 +39,16 @@ class Verdict(Enum):
     CONSUMED = auto()  # The sink continues quietly.
     POSSIBLY_LOST = auto()  # The sink searches the subject, and stops or resends if it has a gap.
     UNVERIFIED = auto()  # The sink continues with a warning.
+
+
+def for_source(receipt: int, source: Source, last_seq: int) -> int:
+    """Return `receipt`, adjusted if it comes from a backup and the stream has grown since then.
+
+    Even if the subject was empty at the backup, the original queue may have sent more messages.
+    """
+    saved = Receipt.unpack(receipt)
+    is_outdated = source.from_backup and receipt > 0 and saved.count_after(last_seq)
+    return saved._replace(undrained=True).pack() if is_outdated else receipt
 
 
 def classify(seen: Evidence) -> tuple[Verdict, str]:

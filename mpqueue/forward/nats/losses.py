@@ -68,13 +68,15 @@ class Removals:
 
         `pattern` is a subject filter. `arguments` are further fields of the STREAM.INFO request.
 
-        The request always has a wildcard. For a literal filter, NATS 2.9 starts counting at the
-        block file that stored the subject's first message. Once that file is deleted, the server
-        reports no messages for the subject, so its stored messages would appear to be removed.
+        For a literal filter, NATS 2.9 starts counting at the block file that stored the subject's
+        first message. Once that file is deleted, the server reports no messages for the subject, so
+        its stored messages would appear to be removed. This method then asks again with a wildcard,
+        which is correct but slow if the stream has many subjects.
         """
         tokens = pattern.split(".")
-        if "*" in tokens or ">" in tokens:
-            return await self._describe(subjects_filter=pattern, **arguments)
+        raw = await self._describe(subjects_filter=pattern, **arguments)
+        if {"*", ">"} & {*tokens} or raw["state"].get("subjects") or not raw["state"]["messages"]:
+            return raw
         raw = await self._describe(subjects_filter=".".join(["*", *tokens[1:]]), **arguments)
         matches = raw["state"].get("subjects") or {}
         subjects = {pattern: matches[pattern]} if pattern in matches else {}

@@ -371,12 +371,12 @@ class NatsSubject(BaseSink):
 
     def _evidence(self) -> Evidence:
         """Collect the signs of a message loss that are known without asking the server."""
-        ids, end = self._running.ids, self._confirmed or NO_OFFSET
-        before = self._baselines[self._subject]
+        end, before = self._confirmed or NO_OFFSET, self._baselines[self._subject]
+        receipt = evidence.for_source(self.receipt, self._source, self._state.last_seq)
         lowered = retention.find_lowered(before.limits, self._limits)
         new_group = before.group not in ("", self._running.group)
-        few = self._running.has_too_few_survivors(before.replicas)
-        return Evidence(self.receipt, end, ids, lowered, self._trusts_removals, new_group, few)
+        ids, few = self._running.ids, self._running.has_too_few_survivors(before.replicas)
+        return Evidence(receipt, end, ids, lowered, self._trusts_removals, new_group, few)
 
     def _receipt_after(self, earlier: Sequence[int], seq: int, offset: Offset) -> int:
         """Return the receipt for the item at `offset`, confirmed as the stream's message `seq`.

@@ -12,7 +12,8 @@ import pytest
 import mpqueue
 from brokers import Nats, Redis
 from conftest import OpenQueue
-from forward_rig import ForwardOnce, broker, forward_once
+from forward_rig import ForwardOnce, broker, forward_once, run_server
+from mpqueue.cli import main
 from test_nats_removals import create_stream, nats, server
 from test_refusals import Schema, postgres, schema
 
@@ -121,3 +122,51 @@ def test_messages_that_are_read_after_a_refused_run_are_not_lost(
         assert lost_in(forward_once(nats.url, path=copy)) == 0
     finally:
         nats.call(lambda js: js.delete_stream("restored"))
+
+
+def test_a_purge_is_noticed_if_the_subject_was_empty_at_the_backup(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    async def read_one(js: Any) -> None:
+        subscription = await js.pull_subscribe_bind("reader", "mpq")
+        await (await subscription.fetch(1))[0].ack_sync()
+        await js.purge_stream("mpq")
+
+    q, copy = open_queue(), tmp_path / "copy"
+    create_stream(nats)
+    nats.call(lambda js: js.add_consumer("mpq", durable_name="reader"))
+    q.put(b"before")
+    forward_once(nats.url)
+    nats.call(read_one)
+    forward_once(nats.url)
+    back_up_and_continue(q, forward_once, nats.url, copy)
+    nats.call(lambda js: js.purge_stream("mpq"))
+    forward_once(nats.url, "--trust-backup", path=copy, code=7)
+    output = forward_once(nats.url, "--acked=resend", "--name=new", path=copy, code=5)
+    assert lost_in(output) == LATER + 2  # The first item is counted under both names.
+
+
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+@pytest.mark.parametrize("first", ["--check", "--name=new", "--once"])
+@pytest.mark.parametrize("then", ["loss", "new sink"])
+def test_a_run_that_sends_nothing_remembers_the_later_items(
+    broker: Redis,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    tmp_path: Path,
+    first: str,
+    then: str,
+) -> None:
+    q, copy = open_queue(), tmp_path / "copy"
+    q.put(b"before")
+    forward_once(broker.url)
+    back_up_and_continue(q, forward_once, broker.url, copy)
+    assert main(["forward", str(copy), broker.url, first]) == (0 if first == "--check" else 7)
+    if then == "loss":
+        with broker.client() as client:
+            client.delete(f"mpq:spool:{q.uuid}")
+        output = forward_once(broker.url, "--trust-backup", path=copy, code=5)
+        assert lost_in(output) == 1 + LATER
+    else:
+        for other in run_server("redis"):
+            assert lost_in(forward_once(other.url, "--acked=skip", path=copy)) == 0
