@@ -46,8 +46,8 @@ _SESSIONS: dict[str, _Session] = {}
 class _Session:
     """One opening of a database: its lock, its witness file and the library's handles."""
 
-    def __init__(self, lock: descriptors.Descriptor) -> None:
-        self.lock = lock
+    def __init__(self, path: str, lock: descriptors.Descriptor) -> None:
+        self.path, self.lock = path, lock
         self.process, self.sid = process_key(), os.getsid(0)
         self.id = _ID_PREFIX + os.urandom(16)
         self.handles: list[Any] = []
@@ -118,7 +118,7 @@ class Database:
         self._opened = os.stat(self._watched)
 
     def _open(self, lock: descriptors.Descriptor) -> None:
-        session = _Session(lock)
+        session = _Session(self._path, lock)
         try:
             found = os.pread(lock.fileno(), len(session.id) + 1, 0)
             if not _is_own_lock(found, len(session.id)):
@@ -127,11 +127,7 @@ class Database:
                     "existing file is corrupt or belongs to another program; move it away and open "
                     "the store again. A lock file holds no items"
                 )
-            if (old := _SESSIONS.get(self._lock_path)) and old.handles and old.stale:
-                _leak(old.handles)
-                if not (self._resumable and _close_in_isolation(old.handles)):
-                    raise self._unusable("its database cannot be opened again in this process")
-                old.handles = []
+            close_stale(self._lock_path, self._resumable)
             self._headroom.prepare_open()
             self._connect(session.handles)
             session.witness = Witness(self._path)
@@ -195,31 +191,49 @@ class Database:
     def _resume(self) -> None:
         old = self._session
         if not self._resumable:
-            raise self._unusable("its database cannot be opened again in this process")
+            raise _unusable(self._path, "its database cannot be opened again in this process")
         # Close any inherited descriptor of the lock file. That descriptor would keep the store
         # locked after the parent exits.
         _release(self._lock_path, old)
         try:
             lock = _lock_file(self._lock_path, _PARENT_EXIT_S if os.getsid(0) != old.sid else 0)
         except QueueInUse:
-            raise self._unusable("another process has it open") from None
+            raise _unusable(self._path, "another process has it open") from None
         if os.pread(lock.fileno(), len(old.id), 0) != old.id:
             lock.close()
-            raise self._unusable("it has been opened elsewhere since then")
+            raise _unusable(self._path, "it has been opened elsewhere since then")
         self._open(lock)
-
-    def _unusable(self, reason: str) -> Closed:
-        return Closed(
-            f"{self._path}: the store was opened before this process forked or closed its "
-            f"descriptors, and {reason}; open the store after daemonizing, or use mpqueue.Queue to "
-            "share a queue between processes"
-        )
 
     def close(self) -> None:
         """Close the database and release its lock. This method is idempotent."""
         session, self._closed = self._session, True
         session.close()
         _release(self._lock_path, session)
+
+
+def has_handles(lock_path: str) -> bool:
+    """Return whether this process has, or has inherited, open handles of a store's database."""
+    return bool((session := _SESSIONS.get(lock_path)) and session.handles)
+
+
+def close_stale(lock_path: str, is_possible: bool = True) -> None:
+    """Close the handles of a store's stale session, so that its database can be opened again.
+
+    Raise Closed if they cannot be closed. Pass `is_possible=False` if the library never allows it.
+    """
+    if (old := _SESSIONS.get(lock_path)) and old.handles and old.stale:
+        _leak(old.handles)
+        if not (is_possible and _close_in_isolation(old.handles)):
+            raise _unusable(old.path, "its database cannot be opened again in this process")
+        old.handles = []
+
+
+def _unusable(path: str, reason: str) -> Closed:
+    return Closed(
+        f"{path}: the store was opened before this process forked or closed its descriptors, and "
+        f"{reason}; open the store after daemonizing, or use mpqueue.Queue to share a queue "
+        "between processes"
+    )
 
 
 def witness_of(store: object) -> Witness | None:

@@ -17,7 +17,7 @@ from mpqueue._native import process_key
 from mpqueue._util import descriptors, linux
 from mpqueue._util.paths import absolute, file_type
 from mpqueue.exceptions import LockTimeout, NoSpace, NotAQueue, QueueRemoved
-from mpqueue.stores import locked_files
+from mpqueue.stores import locked_files, sqlite_fork
 from mpqueue.stores.base import CorruptionGuard, Op, corrupt_store
 from mpqueue.stores.entry import DEAD_LETTERS, ITEMS, keys_are_intact
 from mpqueue.stores.headroom import Headroom, disk_full, preallocate
@@ -220,6 +220,7 @@ class SqliteStore:
             self._database = Database(
                 self.path, lock_path, partial(_connect, self.path), self._headroom
             )
+        sqlite_fork.register(self.path, lock_path)
 
     @property
     def _writer(self) -> _Connection:

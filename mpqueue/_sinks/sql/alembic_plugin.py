@@ -47,11 +47,12 @@ class _Plugin(ModuleType):
 PLUGIN = _Plugin(__name__)
 
 
-def _is_store_file(context: Any) -> bool:
+def _is_store_file(context: Any, schema: str | None) -> bool:
     """Return whether the database's table "pairs" was created by a `SqliteStore`."""
     if context.dialect.name != "sqlite":
         return False
-    query = "SELECT sql FROM sqlite_master WHERE name = 'pairs'"
+    name = context.dialect.identifier_preparer.quote_identifier(schema or "main")
+    query = f"SELECT sql FROM {name}.sqlite_master WHERE name = 'pairs'"
     return bool(context.connection.exec_driver_sql(query).scalar() == _STORE_DEFINITION)
 
 
@@ -68,7 +69,7 @@ def _keep_tables(context: object, upgrade: Any) -> None:
     kept = set()
     for (schema, name), columns in dropped.items():
         is_helper = name.startswith(outboxes) and name.endswith(_HELPER_SUFFIXES)
-        is_store = name == "pairs" and _is_store_file(context)
+        is_store = name == "pairs" and _is_store_file(context, schema)
         if is_helper or is_store or any(columns >= each for each in _COLUMNS):
             _log.info("Keeping table %r, because it belongs to mpqueue", name)
             kept.add((schema, name))

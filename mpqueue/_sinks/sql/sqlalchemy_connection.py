@@ -1,23 +1,47 @@
 """The `Database` adapter with which an outbox uses a SQLAlchemy session or connection.
 
 A session can use a different driver connection in each transaction, so this adapter looks up the
-current one for every call. SQLAlchemy also ignores `commit()` unless it has begun a transaction
-itself, so the adapter begins one before the outbox adds a row.
+current one for every call.
+
+I1  Only `Outbox.add()` begins a transaction of the session or connection, and nothing here ends
+    one. `add()` must begin it, because SQLAlchemy otherwise ignores `commit()`.
 """
 
-from collections.abc import Callable
+import contextlib
+import inspect
+import threading
+import weakref
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from mpqueue._sinks.sql.database import Database
-from mpqueue._util.loaded import loaded_classes
+from mpqueue._util.loaded import loaded, loaded_classes
 
-_SESSIONS = "sqlalchemy.orm.Session", "sqlalchemy.orm.scoped_session"
+_SESSION, _SCOPED_SESSION = "sqlalchemy.orm.Session", "sqlalchemy.orm.scoped_session"
 _CONNECTION = "sqlalchemy.engine.Connection"
 
 
 def is_sqlalchemy(value: object) -> bool:
     """Return whether `value` is a synchronous SQLAlchemy session, scoped session or connection."""
-    return isinstance(value, loaded_classes(*_SESSIONS, _CONNECTION))
+    return isinstance(value, loaded_classes(_SESSION, _SCOPED_SESSION, _CONNECTION))
+
+
+def _is_connection(value: object) -> bool:
+    return isinstance(value, loaded_classes(_CONNECTION))
+
+
+def _require_one_database(session: Any) -> None:
+    """Raise ValueError if the session may write to several databases, which commit separately."""
+    if (extension := getattr(session, "_db", None)) is not None:  # This is Flask-SQLAlchemy.
+        has_several = len(extension.engines) > 1
+    else:
+        has_several = session.binds or type(session).get_bind is not loaded(_SESSION).get_bind
+    if has_several:
+        raise ValueError(
+            "the session can use several databases, so an outbox row might not be committed with "
+            "your changes; pass the connection of the model's database instead, as in "
+            'Outbox(session.connection({"mapper": Order}))'
+        )
 
 
 class SqlAlchemyConnection:
@@ -26,39 +50,69 @@ class SqlAlchemyConnection:
     Args:
         source: A value for which `is_sqlalchemy()` is true.
         adapt: Returns the adapter for a driver connection.
+
+    Raises:
+        ValueError: `source` is a session that can use several databases.
     """
 
     def __init__(self, source: Any, adapt: Callable[[Any], Database]) -> None:
         self._source, self._adapt = source, adapt
-        self._is_session = not isinstance(source, loaded_classes(_CONNECTION))
-        session = source() if callable(source) else source  # A scoped session is callable.
-        # Looking up a session's connection begins a transaction, which create() must then end.
-        # Otherwise, a later `with session.begin():` would fail.
-        self._idle_session = session if self._is_session and not session.in_transaction() else None
-        self._cached: Database | None = None
+        self._local = threading.local()
+        if not _is_connection(source):
+            _require_one_database(self._owner)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._current(), name)
+        def call(*arguments: Any, **options: Any) -> Any:
+            with self._current() as database:
+                return getattr(database, name)(*arguments, **options)
 
-    def _current(self) -> Database:
-        connection = self._source.connection() if self._is_session else self._source
-        driver, database = connection.connection.driver_connection, self._cached
-        if database is None or database.connection is not driver:
-            database = self._cached = self._adapt(driver)
-        return database
+        with self._current() as database:
+            value = getattr(database, name)
+        return call if inspect.ismethod(value) else value
 
-    def create(self, table: str, *statements: str) -> str:
-        """Implement `Database.create`, which is the last step of creating an `Outbox`."""
-        try:
-            return self._current().create(table, *statements)
-        finally:
-            session, self._idle_session = self._idle_session, None
-            # Unlike rollback(), close() does not affect a transaction that the session has joined.
-            if session is not None and (transaction := session.get_transaction()):
-                transaction.close()
+    @property
+    def _owner(self) -> Any:
+        """The calling thread's session, or the connection."""
+        is_scoped = isinstance(self._source, loaded_classes(_SCOPED_SESSION))
+        return self._source() if is_scoped else self._source
+
+    @contextlib.contextmanager
+    def _current(self) -> Iterator[Database]:
+        """Yield the adapter for the current driver connection, without beginning a transaction."""
+        if database := getattr(self._local, "database", None):  # An enclosing call has chosen it.
+            yield database
+            return
+        with contextlib.ExitStack() as stack:
+            if not _is_connection(connection := self._owner):
+                connection = (
+                    connection.connection()
+                    if connection.in_transaction()
+                    else connection.get_bind()
+                )
+            if not _is_connection(connection):  # The session is idle, so borrow from its engine.
+                connection = stack.enter_context(connection.connect())
+            self._local.database = database = self._adapt(connection.connection.driver_connection)
+            stack.callback(delattr, self._local, "database")
+            yield database
+
+    def _begin(self) -> Any:
+        """Return SQLAlchemy's transaction on the current connection, and begin it if necessary."""
+        connection = owner if _is_connection(owner := self._owner) else owner.connection()
+        return connection.get_transaction() or connection.begin()
+
+    @contextlib.contextmanager
+    def transaction(self, *arguments: Any, **options: Any) -> Iterator[None]:
+        """Implement `Database.transaction`."""
+        with self._current() as database, database.transaction(*arguments, **options):
+            yield
 
     def require_transaction(self) -> None:
         """Implement `Database.require_transaction`."""
-        if not (self._is_session or self._source.in_transaction()):
-            self._source.begin()
-        self._current().require_transaction()
+        self._begin()
+        with self._current() as database:
+            database.require_transaction()
+
+    def track_insert(self, table: str) -> Callable[[], bool]:
+        """Implement `Database.track_insert`, without using the driver connection later."""
+        reference = weakref.ref(self._begin())
+        return lambda: bool((transaction := reference()) and transaction.is_active)

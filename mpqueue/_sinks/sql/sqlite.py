@@ -3,11 +3,13 @@
 import contextlib
 import os
 import sqlite3
+import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from mpqueue._checks import sqlite_state
 from mpqueue._sinks.sql.database import (
     NAME,
     OWN_NAME_MAX,
@@ -237,14 +239,17 @@ class Sqlite:
         """Return a function that tells whether the outbox row just inserted is uncommitted.
 
         SQLite has no transaction IDs, so the function checks whether a second connection sees the
-        row.
+        row. That also needs this connection, so the result is False if another thread may be using
+        it. Concurrent use could freeze or crash the process.
         """
+        is_confined = threading.active_count() > 1 and sqlite_state.is_confined(self.connection)
         query = f"SELECT id, hex(key) FROM {table} WHERE id = last_insert_rowid()"
         rows = sqlite3.Cursor(self.connection).execute(query).fetchall()
         reference, opened = sqlite_locks.weak_reference(self.connection), self._opened
         return lambda: bool(
             rows
             and opened
+            and (is_confined or threading.active_count() == 1)
             and (alive := reference())
             and _is_uncommitted(alive, opened[0], table, *rows[0])
         )

@@ -43,6 +43,9 @@ def test_autogenerate_drops_only_the_applications_tables(
 def test_autogenerate_keeps_the_table_of_a_store(tmp_path: Path) -> None:
     SqliteStore(tmp_path / "store").close()
     engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/store")
+    SqliteStore(tmp_path / "other").close()
     with engine.connect() as database:
-        assert compare_metadata(MigrationContext.configure(database), sqlalchemy.MetaData()) == []
+        database.exec_driver_sql(f"ATTACH '{tmp_path}/other' AS other")
+        context = MigrationContext.configure(database, opts={"include_schemas": True})
+        assert compare_metadata(context, sqlalchemy.MetaData()) == []
     engine.dispose()

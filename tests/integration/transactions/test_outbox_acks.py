@@ -135,3 +135,21 @@ def test_a_server_that_cannot_report_the_commit_is_refused(
     with pytest.raises(ValueError, match="PostgreSQL 13; upgrade"):
         Relay(connection, open_queue())
     assert connection.execute("SELECT to_regclass('mpqueue_outbox')").fetchall() == [(None,)]
+
+
+def test_the_ack_does_not_use_a_sqlite_connection_that_another_thread_may_have(
+    open_queue: OpenQueue, sqlite: Backend
+) -> None:
+    connection, statements = sqlite.connect(check_same_thread=False), list[str]()
+    add, queue = Outbox(connection).add, open_queue()
+    queue.put(b"input")
+
+    def lend() -> None:
+        connection.rollback()
+        connection.execute("INSERT INTO effects VALUES (1)")
+        connection.set_trace_callback(statements.append)
+
+    with ThreadPoolExecutor(1) as thread, queue.consumer() as consumer, consumer.reserve():
+        add(b"output")
+        thread.submit(lend).result()
+    assert statements == []

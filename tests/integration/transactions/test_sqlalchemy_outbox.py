@@ -6,6 +6,8 @@ from typing import Any
 
 import pytest
 
+import mpqueue
+from conftest import OpenQueue
 from databases import Backend
 from mpqueue.outbox import Outbox, TransactionError
 
@@ -32,6 +34,8 @@ def test_commit_and_rollback_apply_to_the_row(backend: Backend, engine: Any, kin
     }
     with contextlib.closing(make[kind]()) as source:
         outbox = Outbox(source)
+        assert outbox.durability()
+        outbox.watch("effects")
         with source.begin():
             outbox.add(b"committed by the block")
         outbox.add(b"rolled back")
@@ -51,13 +55,41 @@ def test_autocommit_is_refused(backend: Backend, engine: Any) -> None:
     assert backend.count("mpqueue_outbox") == 0
 
 
-def test_a_session_can_join_the_transaction_of_a_connection(backend: Backend, engine: Any) -> None:
+@pytest.mark.parametrize("mode", ["conditional_savepoint", "control_fully"])
+def test_a_session_can_join_the_transaction_of_a_connection(
+    backend: Backend, engine: Any, mode: str
+) -> None:
     from sqlalchemy import orm
 
     with engine.connect() as connection:
         Outbox(connection)
         connection.exec_driver_sql("INSERT INTO effects VALUES (1)")
-        with orm.Session(connection) as session:
+        with orm.Session(connection, join_transaction_mode=mode) as session:
             Outbox(session).add(b"item")
+            session.commit()
         connection.commit()
     assert (backend.effects(), backend.count("mpqueue_outbox")) == ([1], 1)
+
+
+def test_a_session_with_several_databases_is_refused(engine: Any) -> None:
+    import sqlalchemy as sa
+    from sqlalchemy import orm
+
+    table = sa.Table("effects", sa.MetaData())
+    with orm.Session(engine, binds={table: sa.create_engine("sqlite://")}) as session:
+        with pytest.raises(ValueError, match="several databases"):
+            Outbox(session)
+        Outbox(session.connection())
+
+
+def test_an_uncommitted_row_prevents_the_ack(open_queue: OpenQueue, engine: Any) -> None:
+    queue = open_queue()
+    queue.put_many([b"first", b"second"])
+    with contextlib.closing(engine.connect()) as connection, queue.consumer() as consumer:
+        outbox = Outbox(connection)
+        with consumer.reserve():
+            outbox.add(b"committed")
+            connection.commit()
+        with pytest.raises(mpqueue.UnsettledItem, match=r"Outbox\.add"), consumer.reserve():
+            outbox.add(b"uncommitted")
+    assert len(queue) == 1

@@ -391,3 +391,29 @@ def test_closing_a_store_keeps_the_locks_of_the_applications_connection(
         assert len(open_files()) == before
     stores.SqliteStore(path).close()
     assert open_files() == []
+
+
+@pytest.mark.parametrize("name", ["{}", "file:{}?mode=rw"])
+def test_a_forked_child_does_not_rely_on_the_locks_of_its_parents_store(
+    tmp_path: Path, run_python: RunPython, name: str
+) -> None:
+    script = """
+        import multiprocessing, sqlite3, sys
+        from mpqueue.stores import SqliteStore
+
+        def work():
+            db = sqlite3.connect(sys.argv[2], uri=True, autocommit=True)
+            db.execute("CREATE TABLE mine (x)")
+            barrier.wait(), barrier.wait()
+            db.execute("INSERT INTO mine VALUES (1)")
+            db.close()
+
+        context = multiprocessing.get_context("fork")
+        store, barrier = SqliteStore(sys.argv[1]), context.Barrier(2)
+        (child := context.Process(target=work)).start()
+        barrier.wait(), store.close(), barrier.wait(), child.join()
+        db = sqlite3.connect(sys.argv[1])
+        print(db.execute("SELECT count(*) FROM mine").fetchone()[0])
+        db.close()
+    """
+    assert int(run_python(script, tmp_path / "db", name.format(tmp_path / "db"))) == 1

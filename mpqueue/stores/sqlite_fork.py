@@ -1,0 +1,53 @@
+"""Close the connections of a store that a forked child has inherited, before it opens its own.
+
+SQLite shares locks and descriptors between a process's connections to one file. A new connection in
+a forked child would therefore rely on locks that only the parent holds, and after daemonizing, on
+descriptors that now belong to other files. See section 2.7 of https://sqlite.org/howtocorrupt.html.
+
+The application cannot close a store's connections itself, so this module does it when the child
+calls `sqlite3.connect()`. Closing them needs a thread, which would be too costly at every fork.
+"""
+
+import contextlib
+import os
+import sys
+from typing import Any
+
+from mpqueue.stores import session
+
+_lock_paths: dict[str, str] = {}  # The lock file of each store that was opened, by its database.
+_is_watching = False
+
+
+def register(path: str, lock_path: str) -> None:
+    """Protect the database at `path` in this process's future children."""
+    for other, lock in list(_lock_paths.items()):
+        if not session.has_handles(lock):
+            _lock_paths.pop(other, None)
+    _lock_paths[path] = lock_path
+
+
+def _after_fork() -> None:
+    global _is_watching
+    # An audit hook cannot be removed and slows down the process, so add it only if it is needed.
+    if not _is_watching and any(map(session.has_handles, _lock_paths.values())):
+        _is_watching = True
+        sys.addaudithook(_before_connect)
+
+
+def _before_connect(event: str, arguments: tuple[Any, ...]) -> None:
+    if event == "sqlite3.connect" and (lock_path := _lock_paths.get(_path_in(arguments[0]))):
+        session.close_stale(lock_path)
+
+
+def _path_in(database: Any) -> str:
+    """Return the real path that a file name or URI for `sqlite3.connect()` refers to, or ""."""
+    from urllib.parse import unquote, urlsplit
+
+    with contextlib.suppress(TypeError, ValueError, OSError):
+        name = os.fsdecode(database)
+        return os.path.realpath(unquote(urlsplit(name).path) if name.startswith("file:") else name)
+    return ""
+
+
+os.register_at_fork(after_in_child=_after_fork)
