@@ -83,12 +83,9 @@ class SqlAlchemyConnection:
             yield database
             return
         with contextlib.ExitStack() as stack:
-            if not _is_connection(connection := self._owner):
-                connection = (
-                    connection.connection()
-                    if connection.in_transaction()
-                    else connection.get_bind()
-                )
+            connection = owner = self._owner
+            if not _is_connection(owner):
+                connection = owner.connection() if owner.in_transaction() else owner.get_bind()
             if not _is_connection(connection):  # The session is idle, so borrow from its engine.
                 connection = stack.enter_context(connection.connect())
             self._local.database = database = self._adapt(connection.connection.driver_connection)
