@@ -39,7 +39,8 @@ def is_confined(connection: Any) -> bool:
 
     def probe() -> None:
         try:
-            sqlite3.Connection.getlimit(connection, sqlite3.SQLITE_LIMIT_LENGTH)
+            # Creating a cursor does not call SQLite, so it is safe while another thread does.
+            sqlite3.Connection.cursor(connection)
         except sqlite3.ProgrammingError:
             state.is_confined = True
         else:

@@ -14,6 +14,7 @@ I3  The lock is released only after the library's handles are closed. A handle t
     could overwrite or delete files that the next owner has written.
 """
 
+import _thread
 import contextlib
 import errno
 import fcntl
@@ -25,11 +26,13 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 from typing import Any
 
 from mpqueue._native import process_key
 from mpqueue._util import descriptors, linux
 from mpqueue._util.deadlines import monotonic
+from mpqueue._util.loaded import loaded
 from mpqueue.exceptions import Closed, NotAQueue, QueueInUse, QueueRemoved
 from mpqueue.stores.headroom import Headroom
 from mpqueue.stores.witness import Witness
@@ -308,27 +311,33 @@ def _close_in_isolation(handles: list[Any]) -> bool:
     memory as usual, but cannot close a descriptor number that the application has reused. Return
     whether the handles were closed. This requires Linux 5.9.
     """
-    caller, done = linux.thread_id(), threading.Event()
+    # gevent replaces threads with greenlets, which share the caller's descriptor table.
+    names = "start_new_thread", "allocate_lock"
+    get_original = loaded("gevent.monkey.get_original")
+    start, new_lock = (
+        get_original("_thread", names) if get_original else attrgetter(*names)(_thread)
+    )
+    running, closed = new_lock(), list[bool]()
 
     def close() -> None:
-        # Do nothing under gevent, where this function runs in the caller's own thread.
-        if linux.thread_id() == caller:
-            return
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-        if linux.drop_descriptor_table():
-            for handle in handles:
-                handle.close()
-            done.set()
+        try:
+            signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+            if linux.drop_descriptor_table():
+                for handle in handles:
+                    handle.close()
+                closed.append(True)
+        finally:
+            running.release()
 
     collecting = gc.isenabled()
     # Suspend garbage collection. It could run the application's finalizers in the closing thread,
     # which has no file descriptors.
     gc.disable()
     try:
-        thread = threading.Thread(target=close, name="mpqueue-close", daemon=True)
-        thread.start()
-        thread.join(_PARENT_EXIT_S)
+        running.acquire()
+        start(close, ())
+        running.acquire(timeout=_PARENT_EXIT_S)
     finally:
         if collecting:
             gc.enable()
-    return done.is_set()
+    return bool(closed)

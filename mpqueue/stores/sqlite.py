@@ -55,6 +55,7 @@ class _Connection:
         self.execute = self._connection.execute
         self.rollback = self._connection.rollback
         self.lock = threading.Lock()
+        sqlite_fork.connections.add(self)
         self.durable: bool | None = None  # Whether `PRAGMA synchronous` is FULL, or None if unset.
 
     def close(self) -> None:

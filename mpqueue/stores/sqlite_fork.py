@@ -11,12 +11,18 @@ calls `sqlite3.connect()`. Closing them needs a thread, which would be too costl
 import contextlib
 import os
 import sys
+import threading
+import weakref
 from typing import Any
 
 from mpqueue.stores import session
 
 _lock_paths: dict[str, str] = {}  # The lock file of each store that was opened, by its database.
 _is_watching = False
+_PAUSE_TIMEOUT_S = 5.0  # This ends the wait if a signal handler forks during a store's operation.
+connections: weakref.WeakSet[Any] = weakref.WeakSet()
+"""The stores' connections. Each has a `lock` that is held while it is in use."""
+_paused = threading.local()
 
 
 def register(path: str, lock_path: str) -> None:
@@ -27,8 +33,22 @@ def register(path: str, lock_path: str) -> None:
     _lock_paths[path] = lock_path
 
 
+def _pause() -> None:
+    """Wait for the running operations, because a child cannot close a connection that is in use."""
+    _paused.locks = locks = []
+    for lock in sorted((each.lock for each in list(connections)), key=id):
+        if lock.acquire(timeout=_PAUSE_TIMEOUT_S):
+            locks.append(lock)
+
+
+def _resume() -> None:
+    while locks := getattr(_paused, "locks", None):
+        locks.pop().release()
+
+
 def _after_fork() -> None:
     global _is_watching
+    _resume()
     # An audit hook cannot be removed and slows down the process, so add it only if it is needed.
     if not _is_watching and any(map(session.has_handles, _lock_paths.values())):
         _is_watching = True
@@ -50,4 +70,4 @@ def _path_in(database: Any) -> str:
     return ""
 
 
-os.register_at_fork(after_in_child=_after_fork)
+os.register_at_fork(before=_pause, after_in_parent=_resume, after_in_child=_after_fork)

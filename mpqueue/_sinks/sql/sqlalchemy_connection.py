@@ -9,9 +9,9 @@ I1  Only `Outbox.add()` begins a transaction of the session or connection, and n
 
 import contextlib
 import inspect
-import threading
 import weakref
 from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from typing import Any
 
 from mpqueue._sinks.sql.database import Database
@@ -19,6 +19,8 @@ from mpqueue._util.loaded import loaded, loaded_classes
 
 _SESSION, _SCOPED_SESSION = "sqlalchemy.orm.Session", "sqlalchemy.orm.scoped_session"
 _CONNECTION = "sqlalchemy.engine.Connection"
+# The `SqlAlchemyConnection` whose call is running, and the driver's adapter that the call uses.
+_active: ContextVar[tuple[object, Database] | None] = ContextVar("mpqueue_sqlalchemy", default=None)
 
 
 def is_sqlalchemy(value: object) -> bool:
@@ -35,7 +37,9 @@ def _require_one_database(session: Any) -> None:
     if (extension := getattr(session, "_db", None)) is not None:  # This is Flask-SQLAlchemy.
         has_several = len(extension.engines) > 1
     else:
-        has_several = session.binds or type(session).get_bind is not loaded(_SESSION).get_bind
+        # The attribute is private in SQLAlchemy 2.0.
+        binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", None)
+        has_several = binds or type(session).get_bind is not loaded(_SESSION).get_bind
     if has_several:
         raise ValueError(
             "the session can use several databases, so an outbox row might not be committed with "
@@ -57,7 +61,6 @@ class SqlAlchemyConnection:
 
     def __init__(self, source: Any, adapt: Callable[[Any], Database]) -> None:
         self._source, self._adapt = source, adapt
-        self._local = threading.local()
         if not _is_connection(source):
             _require_one_database(self._owner)
 
@@ -79,8 +82,8 @@ class SqlAlchemyConnection:
     @contextlib.contextmanager
     def _current(self) -> Iterator[Database]:
         """Yield the adapter for the current driver connection, without beginning a transaction."""
-        if database := getattr(self._local, "database", None):  # An enclosing call has chosen it.
-            yield database
+        if (active := _active.get()) and active[0] is self:
+            yield active[1]
             return
         with contextlib.ExitStack() as stack:
             connection = owner = self._owner
@@ -88,8 +91,11 @@ class SqlAlchemyConnection:
                 connection = owner.connection() if owner.in_transaction() else owner.get_bind()
             if not _is_connection(connection):  # The session is idle, so borrow from its engine.
                 connection = stack.enter_context(connection.connect())
-            self._local.database = database = self._adapt(connection.connection.driver_connection)
-            stack.callback(delattr, self._local, "database")
+            # SQLAlchemy keeps `info` for as long as the driver connection is open.
+            if (database := connection.info.get(__name__)) is None:
+                database = self._adapt(connection.connection.driver_connection)
+                connection.info[__name__] = database
+            stack.callback(_active.reset, _active.set((self, database)))
             yield database
 
     def _begin(self) -> Any:

@@ -3,7 +3,6 @@
 import contextlib
 import os
 import sqlite3
-import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -23,7 +22,7 @@ from mpqueue._sinks.sql.database import (
     quoted,
     text,
 )
-from mpqueue._util import descriptors, sqlite_locks
+from mpqueue._util import descriptors, sqlite_locks, threads
 
 _SYNCHRONOUS = ("off", "normal", "full", "extra")
 
@@ -242,15 +241,15 @@ class Sqlite:
         row. That also needs this connection, so the result is False if another thread may be using
         it. Concurrent use could freeze or crash the process.
         """
-        is_confined = threading.active_count() > 1 and sqlite_state.is_confined(self.connection)
         query = f"SELECT id, hex(key) FROM {table} WHERE id = last_insert_rowid()"
         rows = sqlite3.Cursor(self.connection).execute(query).fetchall()
         reference, opened = sqlite_locks.weak_reference(self.connection), self._opened
         return lambda: bool(
             rows
             and opened
-            and (is_confined or threading.active_count() == 1)
             and (alive := reference())
+            # Unlike threading.active_count(), running_ids() does not count greenlets.
+            and (len(threads.running_ids()) == 1 or sqlite_state.is_confined(alive))
             and _is_uncommitted(alive, opened[0], table, *rows[0])
         )
 

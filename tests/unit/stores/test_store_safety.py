@@ -393,27 +393,45 @@ def test_closing_a_store_keeps_the_locks_of_the_applications_connection(
     assert open_files() == []
 
 
-@pytest.mark.parametrize("name", ["{}", "file:{}?mode=rw"])
+@pytest.mark.parametrize(
+    ("name", "setup"),
+    [
+        ("{}", ""),
+        ("file:{}?mode=rw", ""),
+        pytest.param("{}", "gevent", marks=pytest.mark.extended),
+        pytest.param("{}", "busy", marks=pytest.mark.extended),
+    ],
+)
 def test_a_forked_child_does_not_rely_on_the_locks_of_its_parents_store(
-    tmp_path: Path, run_python: RunPython, name: str
+    tmp_path: Path, run_python: RunPython, name: str, setup: str
 ) -> None:
     script = """
-        import multiprocessing, sqlite3, sys
+        import sys
+        if sys.argv[3] == "gevent":
+            from gevent import monkey
+            monkey.patch_all()
+        import os, sqlite3, threading, warnings
         from mpqueue.stores import SqliteStore
 
-        def work():
-            db = sqlite3.connect(sys.argv[2], uri=True, autocommit=True)
-            db.execute("CREATE TABLE mine (x)")
-            barrier.wait(), barrier.wait()
-            db.execute("INSERT INTO mine VALUES (1)")
-            db.close()
-
-        context = multiprocessing.get_context("fork")
-        store, barrier = SqliteStore(sys.argv[1]), context.Barrier(2)
-        (child := context.Process(target=work)).start()
-        barrier.wait(), store.close(), barrier.wait(), child.join()
+        store, to_parent, to_child = SqliteStore(sys.argv[1]), os.pipe(), os.pipe()
+        if sys.argv[3] == "busy":  # An operation is running when the fork begins.
+            warnings.simplefilter("ignore", DeprecationWarning)
+            (lock := store._writer.lock).acquire()
+            os.register_at_fork(before=threading.Timer(0.05, lock.release).start)
+        if not (child := os.fork()):
+            try:
+                db = sqlite3.connect(sys.argv[2], uri=True, autocommit=True)
+                db.execute("CREATE TABLE mine (x)")
+                os.write(to_parent[1], b"x"), os.read(to_child[0], 1)
+                db.execute("INSERT INTO mine VALUES (1)")
+                db.close()
+            finally:
+                os._exit(0)
+        os.close(to_parent[1])
+        os.read(to_parent[0], 1), store.close(), os.write(to_child[1], b"x"), os.waitpid(child, 0)
         db = sqlite3.connect(sys.argv[1])
         print(db.execute("SELECT count(*) FROM mine").fetchone()[0])
         db.close()
     """
-    assert int(run_python(script, tmp_path / "db", name.format(tmp_path / "db"))) == 1
+    path = tmp_path / "db"
+    assert int(run_python(script, path, name.format(path), setup)) == 1
