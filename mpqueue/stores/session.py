@@ -317,10 +317,12 @@ def _close_in_isolation(handles: list[Any]) -> bool:
     start, new_lock = (
         get_original("_thread", names) if get_original else attrgetter(*names)(_thread)
     )
-    running, closed = new_lock(), list[bool]()
+    caller, running, closed = linux.thread_id(), new_lock(), list[bool]()
 
     def close() -> None:
         try:
+            if linux.thread_id() == caller:  # Another library, such as eventlet, replaces threads.
+                return
             signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
             if linux.drop_descriptor_table():
                 for handle in handles:

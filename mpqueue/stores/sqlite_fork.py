@@ -2,7 +2,7 @@
 
 SQLite shares locks and descriptors between a process's connections to one file. A new connection in
 a forked child would therefore rely on locks that only the parent holds, and after daemonizing, on
-descriptors that now belong to other files. See section 2.7 of https://sqlite.org/howtocorrupt.html.
+descriptors that now belong to other files. See https://sqlite.org/howtocorrupt.html.
 
 The application cannot close a store's connections itself, so this module does it when the child
 calls `sqlite3.connect()`. Closing them needs a thread, which would be too costly at every fork.
