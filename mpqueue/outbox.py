@@ -89,7 +89,8 @@ class Outbox:
         WeakDurability: The database's commits are not durable.
         TransactionError: The table must be created, but a transaction is open.
         TypeError: The connection type is not supported.
-        ValueError: The table name is invalid, or the PostgreSQL version is older than 14.
+        ValueError: The table name is invalid, the PostgreSQL version is older than 14, or the
+            SQLAlchemy session can use several databases.
 
     Example:
         >>> outbox = Outbox(connection)  # doctest: +SKIP

@@ -5,7 +5,8 @@ a forked child would therefore rely on locks that only the parent holds, and aft
 descriptors that now belong to other files. See https://sqlite.org/howtocorrupt.html.
 
 The application cannot close a store's connections itself, so this module does it when the child
-calls `sqlite3.connect()`. Closing them needs a thread, which would be too costly at every fork.
+calls `sqlite3.connect()`. That applies to a call for any database, because the new connection can
+later `ATTACH` a store's. Closing the connections needs a thread, which is too costly at every fork.
 """
 
 import contextlib
@@ -15,9 +16,11 @@ import threading
 import weakref
 from typing import Any
 
+from mpqueue.exceptions import Closed
 from mpqueue.stores import session
 
 _lock_paths: dict[str, str] = {}  # The lock file of each store that was opened, by its database.
+_unclosable: set[str] = set()  # The lock files of the stores that could not be closed.
 _is_watching = False
 _PAUSE_TIMEOUT_S = 5.0  # This ends the wait if a signal handler forks during a store's operation.
 connections: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -56,8 +59,16 @@ def _after_fork() -> None:
 
 
 def _before_connect(event: str, arguments: tuple[Any, ...]) -> None:
-    if event == "sqlite3.connect" and (lock_path := _lock_paths.get(_path_in(arguments[0]))):
-        session.close_stale(lock_path)
+    if event != "sqlite3.connect":
+        return
+    for path, lock_path in list(_lock_paths.items()):
+        if path == _path_in(arguments[0]):
+            session.close_stale(lock_path)
+        elif lock_path not in _unclosable:
+            try:
+                session.close_stale(lock_path)
+            except Closed:  # The failure must not prevent or delay the use of other databases.
+                _unclosable.add(lock_path)
 
 
 def _path_in(database: Any) -> str:

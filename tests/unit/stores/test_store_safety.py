@@ -398,6 +398,7 @@ def test_closing_a_store_keeps_the_locks_of_the_applications_connection(
     [
         ("{}", ""),
         ("file:{}?mode=rw", ""),
+        (":memory:", "attach"),
         pytest.param("{}", "gevent", marks=pytest.mark.extended),
         pytest.param("{}", "busy", marks=pytest.mark.extended),
     ],
@@ -421,7 +422,9 @@ def test_a_forked_child_does_not_rely_on_the_locks_of_its_parents_store(
         if not (child := os.fork()):
             try:
                 db = sqlite3.connect(sys.argv[2], uri=True, autocommit=True)
-                db.execute("CREATE TABLE mine (x)")
+                if sys.argv[3] == "attach":
+                    db.execute("ATTACH ? AS store", sys.argv[1:2])
+                db.execute(f"CREATE TABLE {'store' if sys.argv[3] == 'attach' else 'main'}.mine(x)")
                 os.write(to_parent[1], b"x"), os.read(to_child[0], 1)
                 db.execute("INSERT INTO mine VALUES (1)")
                 db.close()
@@ -435,3 +438,27 @@ def test_a_forked_child_does_not_rely_on_the_locks_of_its_parents_store(
     """
     path = tmp_path / "db"
     assert int(run_python(script, path, name.format(path), setup)) == 1
+
+
+def test_a_child_that_cannot_close_its_parents_store_can_use_other_databases(
+    tmp_path: Path, run_python: RunPython
+) -> None:
+    script = """
+        import os, sqlite3, sys
+        import mpqueue
+        from mpqueue._util import linux
+        from mpqueue.stores import SqliteStore
+
+        linux.drop_descriptor_table = lambda: False  # Simulate a kernel older than 5.9.
+        store = SqliteStore(sys.argv[1])
+        if not os.fork():
+            for path in ":memory:", sys.argv[1], ":memory:":
+                try:
+                    sqlite3.connect(path).close()
+                    print("connected", flush=True)
+                except mpqueue.Closed:
+                    print("refused", flush=True)
+            os._exit(0)
+        os.wait()
+    """
+    assert run_python(script, tmp_path / "db").split() == ["connected", "refused", "connected"]
