@@ -6,6 +6,7 @@ from types import CodeType
 
 from mpqueue._checks.background_work import candidate_blocks, refuse_background_work
 from mpqueue._checks.block_resources import nested_blocks, watch_resources
+from mpqueue._checks.early_exit import early_exits, refuse_early_exit
 from mpqueue._checks.yield_check import refuse_yield
 
 _GENERATOR_FLAGS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
@@ -26,6 +27,7 @@ def check_block(depth: int = 0) -> bool:
         return False
     refuse_yield(1 + depth)
     refuse_background_work(frame)
+    refuse_early_exit(frame)
     watch_resources(frame)
     return True
 
@@ -35,6 +37,6 @@ def _needs_check(code: CodeType) -> bool:
     # such helpers need the check too. ExitStack.enter_context() is recognized by its name, because
     # its code does not mention `__enter__` from Python 3.15 on.
     enters = "__enter__" in code.co_names or code.co_name == "enter_context"
-    return bool(
-        code.co_flags & _GENERATOR_FLAGS or enters or candidate_blocks(code) or nested_blocks(code)
-    )
+    if code.co_flags & _GENERATOR_FLAGS or enters:
+        return True
+    return bool(candidate_blocks(code) or early_exits(code) or nested_blocks(code))

@@ -15,6 +15,7 @@ RuntimeError, because it can interrupt the flush of another print() call.
 
 import _csv
 import ast
+import errno
 import gc
 import io
 import os
@@ -28,7 +29,7 @@ from weakref import WeakKeyDictionary
 
 from mpqueue._checks import source
 from mpqueue._checks.call_stack import frame_of
-from mpqueue._util import readiness
+from mpqueue._util import descriptors, linux, readiness
 
 _METHODS = frozenset({"write", "writelines", "writerow", "writerows"})
 # The calls whose first argument is a file, as in csv.writer(file) and pandas' frame.to_csv(file).
@@ -69,8 +70,8 @@ def output_of(call: ast.Call) -> ast.AST | None:
     elif name in _FILE_FIRST and call.args:
         target = call.args[0]
     elif name == "print" and isinstance(call.func, ast.Name):
-        flushes = getattr(options.get("flush"), "value", None) is True
-        target = None if flushes else options.get("file", ast.Name(STDOUT))
+        # Even with flush=True, the file must be checked, because it may have been deleted.
+        target = options.get("file", ast.Name(STDOUT))
     if isinstance(target, ast.Attribute) and target.attr == "buffer":
         target = target.value
     # Ignore stderr, because Python flushes it after every line.
@@ -78,13 +79,13 @@ def output_of(call: ast.Call) -> ast.AST | None:
 
 
 def may_be_file(frame: FrameType, output: str) -> bool:
-    """Return whether the dotted name `output` refers to a buffered file, or has no value yet."""
+    """Return whether the dotted name `output` refers to a writable file, or has no value yet."""
     value = _value_of(frame, output)
     return value is None or is_file(value)
 
 
 def is_file(value: object) -> bool:
-    """Return whether `value` is a buffered, writable file from open(), or a wrapper of one."""
+    """Return whether `value` is a writable file from open(), or a wrapper of one."""
     return _file_of(value) is not None
 
 
@@ -100,7 +101,7 @@ def _value_of(frame: FrameType, output: str) -> object:
 
 
 def _file_of(value: Any) -> Any:
-    """Return the buffered file that `value` is or writes to, or None. The file may be closed."""
+    """Return the writable file that `value` is or writes to, or None. The file may be closed."""
     for module, kind, attribute in _WRAPPERS:
         if type(value) is getattr(sys.modules.get(module), kind, None):
             return _file_of(vars(value).get(attribute))
@@ -119,7 +120,8 @@ def _file_of(value: Any) -> Any:
         binary = value.buffer if type(value) is io.TextIOWrapper else value
         # Compare by identity, because `in` could call a metaclass's __eq__().
         is_buffered = type(binary) is io.BufferedWriter or type(binary) is io.BufferedRandom
-        if is_buffered and type(binary.raw) is io.FileIO:
+        raw = binary.raw if is_buffered else binary
+        if type(raw) is io.FileIO and (is_buffered or raw.writable()):
             return value
     return None
 
@@ -127,15 +129,36 @@ def _file_of(value: Any) -> Any:
 def flush(frame: FrameType, outputs: Iterable[str]) -> None:
     """Flush the files that the dotted names in `outputs` refer to in `frame`.
 
-    Raise OSError if a flush fails, unless the name has the suffix OPTIONAL.
+    Raise OSError if a flush fails or a file was deleted, unless the name has the suffix OPTIONAL.
     """
     for output in outputs:
         ignored = [OSError] if output.endswith(OPTIONAL) else []
         if file := _file_of(_value_of(frame, output)):
-            lock = _locks.get(file) or _locks.setdefault(file, threading.RLock())
+            # A file that no earlier item has used may be a scratch file that the work has deleted.
+            is_lasting = (lock := _locks.get(file)) is not None or file is sys.__stdout__
+            lock = lock or _locks.setdefault(file, threading.RLock())
             # ValueError means that the file was closed, which has flushed it.
             with suppress(ValueError, *ignored), lock:
                 _flush_completely(file)
+                if is_lasting:
+                    _refuse_deleted(file.fileno())
+
+
+def _refuse_deleted(descriptor: int) -> None:
+    """Raise OSError if the file was deleted, so that nothing can read what the work has written."""
+    try:
+        # A file that also receives stderr is a log, and a failure to log does not fail an item.
+        is_safe = os.fstat(descriptor).st_nlink or os.path.sameopenfile(descriptor, 2)
+        if is_safe or not descriptors.needs_name(descriptor):
+            return
+    except OSError:  # The application has closed a descriptor.
+        return
+    path = linux.descriptor_path(descriptor).removesuffix(" (deleted)")
+    raise OSError(
+        errno.ESTALE,
+        f"{path}: this output file was deleted, so the item was not acked; reopen the file, or "
+        "restart the program",
+    )
 
 
 def _flush_completely(file: Any) -> None:

@@ -66,8 +66,9 @@ Kind = Literal[
     # not a position in the batch, but a counter that increases whenever an item enters or leaves
     # the queue.
     "blocked",
-    "compressing",  # `cause` is the path of a compressed file that the worker has open, or "".
-    "truncated",  # The worker opened the file `cause` with mode "w" during startup.
+    "at_risk",  # `cause` describes output that a crash of the worker would lose, or is "".
+    "truncated",  # The worker has opened the file `cause` with mode "w", and keeps it open.
+    "extended",  # A job has written to such a file.
     "exiting",  # The worker has finished its cleanup. `cause` lists any failures.
 ]
 
@@ -77,7 +78,7 @@ class Report(NamedTuple):
 
     kind: Kind
     position: int = 0  # The position of the job in its batch.
-    # A one-line description of the failure, or a path for the kinds "compressing" and "truncated".
+    # A one-line description of the failure, unless the comments in `Kind` say otherwise.
     cause: str = ""
     reason: str = ""  # The text to store with a dead letter.
     details: str = ""  # The traceback. A very long one is truncated.

@@ -50,7 +50,7 @@ class DeletionCheck:
                 continue
             if not deleted or (reference in self._new and _is_scratch(descriptor)):
                 self._offsets[reference] = offset
-            elif not _is_log(descriptor):
+            elif not is_log(descriptor):
                 return linux.descriptor_path(descriptor).removesuffix(" (deleted)")
         self._new.clear()
         return None
@@ -63,7 +63,7 @@ def _is_scratch(descriptor: int) -> bool:
     )
 
 
-def _is_log(descriptor: int) -> bool:
+def is_log(descriptor: int) -> bool:
     """Return whether a logging handler owns the file. A failure to log does not fail a job."""
     for handler in _logging_handlers():
         with contextlib.suppress(Exception):  # The logging handler may have no open file.

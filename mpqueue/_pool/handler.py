@@ -85,10 +85,7 @@ def main(
     if method == "fork":
         output.after_fork(shared)
     output.prevent_freezing(forked=method == "fork")
-    # `preloaded` lists the files that the fork server had already opened with mode "w". They are
-    # exempt from the pool's warning about workers that truncate the same file. The fork server
-    # truncated them only once, and all workers share one file offset, so no output is overwritten.
-    preloaded = output.truncated_files() if method == "forkserver" else set()
+    preloaded = output.truncated_files() if method == "forkserver" else []
     _configure_process(end)
     # multiprocessing has made the pool's start method this process's default. Restore the
     # application's default, because the handler may start processes too.
@@ -105,7 +102,7 @@ def main(
 
 
 def _serve(
-    application: Application, end: WorkerEnd, inherited: output.Files, preloaded: set[str]
+    application: Application, end: WorkerEnd, inherited: output.Files, preloaded: output.Files
 ) -> None:
     """Load the application, and then run jobs until the supervisor says to quit.
 
@@ -137,7 +134,7 @@ def _serve(
             end.send(Report("start_failed", cause=cause, details=_traceback(error)))
             return
         _restore_signals()
-        files = output.OpenFiles(inherited)
+        files = output.OpenFiles(inherited, preloaded)
         stray_errors.install()
         # Log the unretrieved exceptions of the asyncio tasks that ran during startup. If they were
         # found later, they would fail the first job.
@@ -146,8 +143,8 @@ def _serve(
         with contextlib.suppress(Exception):
             files.flush()
         end.end_output()
-        for path in output.truncated_files() - preloaded:
-            end.send(Report("truncated", cause=path))
+        for event, path in files.truncations.events():
+            end.send(Report(event, cause=path))
         subprocesses.forget_ended()
         end.send(Report("ready"))
         pid = os.getpid()
@@ -234,9 +231,10 @@ def _run_jobs(
                 raise stray_errors.errors[0]
             databases.refuse_session_writes()
             uncommitted.refuse_uncommitted(before)
-            if files.compressed_path != reported:
-                reported = files.compressed_path
-                end.send(Report("compressing", cause=reported))
+            if files.at_risk != reported:
+                end.send(Report("at_risk", cause=(reported := files.at_risk)))
+            for event, path in files.truncations.events():
+                end.send(Report(event, cause=path))
         except BaseException as error:
             if os.getpid() != pid:  # A child that the handler forked is exiting.
                 raise

@@ -30,9 +30,10 @@ from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType
 from typing import Any, TypeGuard
 
 from mpqueue._native import has_value
-from mpqueue._pool import stray_errors
+from mpqueue._pool import held_output, stray_errors
 from mpqueue._pool.deleted_files import DeletionCheck
 from mpqueue._pool.heap import NewObjects, RepeatedSearch, find_instances
+from mpqueue._pool.truncated_files import TruncationWatch, is_truncating
 from mpqueue._util import compressed, linux, readiness
 from mpqueue.exceptions import Reject
 
@@ -121,15 +122,14 @@ def output_files() -> Files:
     return [weakref.ref(file) for file in _find_files(_is_output)]
 
 
-def truncated_files() -> set[str]:
-    """Return the paths of the open regular files that were opened by name with mode "w"."""
-    found = _find_files(lambda file: type(file) is io.FileIO and _is_regular(file))
-    named = [file for file in found if not isinstance(file.name, int) and file.fileno() > 2]
-    return {linux.descriptor_path(file.fileno()) for file in named if file.mode == "wb"}
+def truncated_files() -> Files:
+    """Return the open, raw files that were opened by name with mode "w"."""
+    return list(map(weakref.ref, _find_files(is_truncating)))
 
 
-def _may_wrap_file(kind: type) -> bool:
-    return issubclass(kind, _WRAPPERS) or bool(compressed.format_of(kind))
+def _may_buffer(kind: type) -> bool:
+    is_file = issubclass(kind, _WRAPPERS) or bool(compressed.format_of(kind))
+    return is_file or held_output.may_hold_output(kind)
 
 
 def _compressed_files(candidates: Iterable[Any]) -> Files:
@@ -173,9 +173,12 @@ class OpenFiles:
     Searching the heap after every job would be too slow, so open() is wrapped to record new files.
     Creating an instance replaces open() throughout the process, and installs hooks that detect
     write errors on stdout, stderr and discarded files. These changes are never undone.
+
+    `inherited` lists the files that the supervisor had open before the fork. `preloaded` lists the
+    files that a fork server had opened with mode "w".
     """
 
-    def __init__(self, inherited: Files) -> None:
+    def __init__(self, inherited: Files, preloaded: Files) -> None:
         self._files = inherited + output_files()
         self._new: Files = []
         self._stdout = getattr(sys.stdout, "buffer", None)
@@ -191,8 +194,13 @@ class OpenFiles:
         # The thread that opened each buffered binary output file, by descriptor.
         self._openers: dict[int, threading.Thread] = {}
         self._flushes = 0
-        self.compressed_path = ""
-        """The path of a compressed file that was open during the last flush(), or ""."""
+        self._holders: Files = []  # The subprocesses and shelves.
+        self.at_risk = ""
+        """How a crash after the last flush() would lose output, or "". See `held_output`."""
+        self.truncations = TruncationWatch()
+        # A preloaded file was truncated only once, and all workers share its offset.
+        for reference in set(truncated_files()) - set(preloaded):
+            self.truncations.add(reference())
         self._deletions = DeletionCheck()
         for reference in self._files:
             _watch(reference())
@@ -225,6 +233,9 @@ class OpenFiles:
             self._openers[file.fileno()] = threading.current_thread()
         _watch(file)
         self._watch_deletion(file)
+        # The file of a background thread may merely happen to be open when a job ends.
+        if threading.current_thread() is threading.main_thread():
+            self.truncations.add(_layers(file)[-1])
 
     def _watch_deletion(self, file: Any) -> None:
         with contextlib.suppress(AttributeError, OSError, ValueError):  # The file was closed.
@@ -249,7 +260,8 @@ class OpenFiles:
         # startup, after the first job, and after a job that may have wrapped a binary file.
         if self._has_new_references() or self._flushes <= 2:
             self._find_wrappers()
-        self.compressed_path = ""
+        risks = (held_output.describe(reference()) for reference in self._holders)
+        self.at_risk = next(filter(None, risks), "") if self._holders else ""
         unreadable = self._changed_compressed_files() if self._compressed else []
         if unreadable:
             # Collect garbage to close the archives that the job has discarded. Keep the underlying
@@ -307,12 +319,15 @@ class OpenFiles:
         return grown
 
     def _find_wrappers(self) -> None:
-        """Track the file objects that were created without open(), such as a TextIOWrapper."""
-        found = find_instances(_may_wrap_file, self._new_objects.take())
+        """Track the buffering objects that were created without open(), such as a TextIOWrapper."""
+        found = find_instances(_may_buffer, self._new_objects.take())
         known = {id(reference()) for reference in self._files}
         new = (file for file in found if id(file) not in known and _needs_flush(file))
         self._files += map(weakref.ref, new)
         self._compressed = _compressed_files([*map(operator.call, self._compressed), *found])
+        holders = [*map(operator.call, self._holders), *found]
+        by_id = {id(each): each for each in holders if held_output.may_hold_output(type(each))}
+        self._holders = list(map(weakref.ref, by_id.values()))
 
     def lasting_error(self) -> OSError | None:
         """Flush the files after a failed job. Return an error that later jobs would get, or None.
@@ -335,8 +350,8 @@ class OpenFiles:
         """Return the open compressed files that were written to since the last call.
 
         A file is skipped if it was opened by a background thread that is still running. The text
-        and buffering layers of the other files are flushed. If any compressed file is open, the
-        path of one of them is stored in `compressed_path`.
+        and buffering layers of the other files are flushed. If any compressed file is open,
+        `at_risk` names one of them.
         """
         changed = []
         for reference in self._compressed:
@@ -344,7 +359,10 @@ class OpenFiles:
             with contextlib.suppress(AttributeError, ValueError):  # The file was closed.
                 if not (descriptor := compressed.descriptor_of(_layers(file)[-1])):
                     continue
-                self.compressed_path = linux.descriptor_path(descriptor)
+                self.at_risk = (
+                    f"without closing {linux.descriptor_path(descriptor)}, so that file may be "
+                    "incomplete; close a compressed file before the handler returns"
+                )
                 # Skip a file that was opened by a background thread that is still running. That
                 # thread's work may be unrelated to the job, such as compressing a rotated log.
                 opener = self._openers.get(descriptor)

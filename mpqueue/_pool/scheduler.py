@@ -34,6 +34,7 @@ from mpqueue._pool.output import file_search
 from mpqueue._pool.policy import Policy
 from mpqueue._pool.shutdown import Shutdown
 from mpqueue._pool.supervisor import PollTarget, Supervisor
+from mpqueue._pool.truncated_files import Event, Truncations
 from mpqueue._pool.worker import Slot, Worker
 from mpqueue._util.display import human_time
 from mpqueue._util.durations import MIN_POLL_S
@@ -96,8 +97,7 @@ class Scheduler(Supervisor):
         self._active: dict[Worker, None] = {}
         self._batch_size = 1
         self._files = file_search()
-        # For each path, the number of workers that opened it with mode "w" during startup.
-        self._truncations: dict[str, int] = {}
+        self._truncations = Truncations()
         self._reaper: ProcessReaper | None = None
 
     def run(self) -> None:
@@ -219,15 +219,16 @@ class Scheduler(Supervisor):
         if slot.start_at <= now and not self.stopping:
             self._start_worker(slot)
 
-    def _note_truncation(self, path: str) -> None:
-        # If several workers truncate the same file, warn instead of stopping the pool. The file's
-        # contents may not matter, as with a heartbeat file.
-        self._truncations[path] = self._truncations.get(path, 0) + 1
-        if self._truncations[path] == 2:
-            self.monitor.report(
-                f'{path}: each worker opens this file with mode "w", which erases the output of '
-                'the other workers; use mode "a", or a separate file for each worker'
-            )
+    def _note_truncation(self, event: Event, path: str) -> None:
+        if (workers := self._truncations.note(event, path)) < 2:
+            return
+        problem = f'{path}: several workers have opened this file with mode "w"'
+        remedy = 'mode "a", or a separate file for each worker'
+        if path in self._truncations.outputs:
+            text = f"{problem}, so the output of acked jobs may be lost; unfinished jobs stay "
+            self.stop(OSError(errno.EIO, f"{text}queued. Use {remedy}"))
+        elif workers == 2:  # The contents may not matter, as with a lock file or a log.
+            self.monitor.report(f"{problem}, which erases the output of the others; use {remedy}")
 
     def _receive(self, worker: Worker) -> None:
         for report in worker.channel.receive():
@@ -240,10 +241,10 @@ class Scheduler(Supervisor):
                     worker.quit(QUIT_SECONDS)
                 else:
                     self._start_failed(worker.slot, *worker.start_failure)
-            elif report.kind == "compressing":
-                worker.compressed_file = report.cause
-            elif report.kind == "truncated":
-                self._note_truncation(report.cause)
+            elif report.kind == "at_risk":
+                worker.at_risk = report.cause
+            elif report.kind == "truncated" or report.kind == "extended":
+                self._note_truncation(report.kind, report.cause)
             elif report.kind == "exiting":
                 worker.exit_failure = report.cause
             elif report.kind == "blocked":
@@ -547,6 +548,9 @@ class Scheduler(Supervisor):
         for worker in self._workers:
             if worker.idle:
                 self._quit(worker)
+            elif self._truncations.outputs and not (worker.ready or worker.quitting):
+                # The worker may have erased an output file, which it reports once it has started.
+                worker.quit(QUIT_SECONDS)
         others = [each for each in self._workers if not each.quitting]
         try:
             for worker in others:
@@ -590,9 +594,4 @@ def _lost_output(worker: Worker, code: int, cause: str, killed: str) -> str:
         return "; ".join(filter(None, (worker.exit_failure, ending)))
     if reported:
         return worker.exit_failure or ""
-    if worker.compressed_file:
-        return (
-            f"it ended ({cause}) without closing {worker.compressed_file}, so that file may be "
-            "incomplete; close a compressed file before the handler returns"
-        )
-    return ""
+    return worker.at_risk and f"it ended ({cause}) {worker.at_risk}"

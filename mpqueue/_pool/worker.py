@@ -172,8 +172,8 @@ class Worker(Child):
         """Whether the process has been told to quit."""
         self.exit_failure: str | None = None
         """The failures of the worker's cleanup at exit, or "" if none. None until it reports."""
-        self.compressed_file = ""
-        """The path of a compressed file that a successful job left open, or ""."""
+        self.at_risk = ""
+        """How a crash would lose the output of successful jobs, or "" if it would not."""
         self.lingering = False
         """Whether the process has quit, but its subprocesses are still running."""
         self.linger_report_at = math.inf

@@ -459,3 +459,43 @@ def test_the_file_of_a_data_frame_is_flushed(tmp_path: Path) -> None:
     written = (tmp_path / "out").read_text()
     out.close()
     assert written == "1"
+
+
+DELETING = """
+import contextlib, os, sys, mpqueue
+os.dup2(os.open("out", os.O_WRONLY | os.O_CREAT), 1)
+report = os.dup(2)
+{setup}
+with mpqueue.Queue("q") as q:
+    q.put_many([b"0", b"1", b"2"])
+    with contextlib.suppress(OSError):
+        for n in range(3):
+            if n == {deleted_at}:
+                os.unlink("out")
+            {work}
+    os.write(report, b"%d" % len(q))
+"""
+BLOCK = "with q.consumer() as c, c.reserve(): "
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("option", ["-E", "-u"])
+@pytest.mark.parametrize(
+    ("setup", "work", "deleted_at", "queued"),
+    [
+        ("", BLOCK + "print(n, flush=True)", 0, 3),
+        ("", "print(q.get()); q.task_done()", 1, 2),
+        ("out = open('out', 'a')", BLOCK + "out.write('1')", 1, 2),
+        ("out = open('out', 'a+')", BLOCK + "out.write('1')", 1, 0),
+        ("os.dup2(1, 2)", BLOCK + "print(n)", 1, 0),
+        ("", BLOCK + "f = open('scratch', 'w'); f.write('1'); os.unlink('scratch')", 3, 0),
+    ],
+)
+def test_output_to_a_deleted_file_is_not_acked(
+    tmp_path: Path, option: str, setup: str, work: str, deleted_at: int, queued: int
+) -> None:
+    program = DELETING.format(setup=setup, work=work, deleted_at=deleted_at)
+    (tmp_path / "app.py").write_text(program)
+    command = [sys.executable, option, "-Wignore", "app.py"]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert result.stderr.splitlines()[-1] == str(queued)

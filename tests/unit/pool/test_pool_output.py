@@ -494,18 +494,6 @@ def test_frozen_files_are_written(tmp_path: Path, method: str) -> None:
     assert gzip.decompress((tmp_path / "packed").read_bytes()) == b"x"
 
 
-def test_a_file_that_several_workers_truncate_is_reported_once(
-    open_queue: OpenQueue, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    def connect() -> None:
-        modes = {"shared": "w", "appended": "a", str(os.getpid()): "w"}
-        kept.extend((tmp_path / name).open(mode) for name, mode in modes.items())
-
-    assert work(open_queue(), len, 3, initializer=connect, max_tasks_per_worker=1).done == 3
-    [message] = [each for each in caplog.messages if "erases" in each]
-    assert str(tmp_path / "shared") in message
-
-
 UNFLUSHABLE: dict[str, Any] = {
     "gzip": (lambda path: gzip.open(path, "ab"), lambda file: file.write(b"x")),
     "gzip text": (lambda path: gzip.open(path, "wt"), lambda file: file.write("x")),

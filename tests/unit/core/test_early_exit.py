@@ -1,0 +1,75 @@
+"""A `with item:` block does not ack an item by leaving its loop before it has used the item."""
+
+import contextlib
+import runpy
+import textwrap
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mpqueue
+from mpqueue.stores import MemoryStore, StoreQueue
+
+FOR = "for item in c.drain():\n with item:\n  "
+# In each program, `work(item)` processes an item, and `stop()` is true once two are processed.
+REFUSED = [
+    FOR + "if stop(): break\n  work(item)",
+    FOR + "print('next')\n  if stop(): return\n  work(item)",
+    FOR + "try:\n   if stop(): break\n   work(item)\n  except OSError: pass",
+    FOR + "try: assert not stop()\n  except AssertionError: break\n  work(item)",
+    "for n, item in enumerate(c.drain()):\n with item:\n  if n == 2: break\n  work(item)",
+    "while True:\n with c.reserve() as item:\n  if stop(): break\n  work(item)",
+    "while item := c.reserve():\n with contextlib.nullcontext(), item:\n  if stop(): break\n"
+    "  work(item)",
+    "while True:\n item = c.reserve()\n if item is None: continue\n with item:\n"
+    "  if stop(): break\n  work(item)",
+]
+ALLOWED = [
+    FOR + "work(item)\n  if stop(): break",
+    FOR + "if stop():\n   item.release()\n   break\n  work(item)",
+    FOR + "for n in range(3): break\n  work(item)\n if stop(): break",
+    FOR + "def helper(): return\n  work(item)\n if stop(): break",
+    FOR + "try:\n   if stop(): break\n   work(item); item.ack()\n  finally:\n"
+    "   if item.seq == last: item.release()",
+    "for item in c.drain():\n work(item)\n with item:\n  if stop(): break\n  print(item.seq)",
+    "for item, _ in ((x, work(x)) for x in c.drain()):\n with item:\n  if stop(): break\n"
+    "  print(item.seq)",
+    "for item in c.drain():\n with item: work(item)\n with (lock := contextlib.nullcontext()):\n"
+    "  if stop(): break\n  print(lock)",
+]
+
+
+@pytest.fixture(params=["Queue", "StoreQueue"])
+def q(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Any]:
+    is_store = request.param == "StoreQueue"
+    with StoreQueue(MemoryStore()) if is_store else mpqueue.Queue(tmp_path / "q") as queue:
+        yield queue
+
+
+def run(q: Any, code: str, script: Path) -> tuple[bool, int, int]:
+    """Return whether `code` was refused, and the numbers of processed and of queued items."""
+    script.write_text(
+        f"import contextlib\ndef main(c, work, stop, last):\n{textwrap.indent(code, ' ')}\n"
+    )
+    last = [q.put(b"job") for _ in range(3)][-1]
+    done: list[Any] = []
+    is_refused = True
+    with q.consumer() as consumer, contextlib.suppress(mpqueue.UnsettledItem):
+        runpy.run_path(str(script))["main"](consumer, done.append, lambda: len(done) == 2, last)
+        is_refused = False
+    result = is_refused, len(done), len(q)
+    with q.consumer() as consumer:
+        consumer.ack_many(list(consumer.drain()))
+    return result
+
+
+def test_an_exit_before_the_first_use_is_refused(q: Any, tmp_path: Path) -> None:
+    for number, code in enumerate(REFUSED):
+        assert run(q, code, tmp_path / f"program{number}.py") == (True, 0, 3), code
+
+
+def test_other_exits_are_allowed(q: Any, tmp_path: Path) -> None:
+    for number, code in enumerate(ALLOWED):
+        assert run(q, code, tmp_path / f"program{number}.py") == (False, 2, 1), code
