@@ -16,6 +16,11 @@ that time, the server would have stored the rest of the batch, so the record wou
 If records may have been sent before, the publisher therefore first asks the server which ids it
 remembers. If the server is too old for that, the publisher resends the records one at a time.
 
+Streams that are connected through a leaf node can accept the same subject, and can even have the
+same name. All of them then respond to each message. The publisher accepts a confirmation only from
+the expected stream and JetStream domain, and stops if two responses that it cannot tell apart
+disagree.
+
 The server's other mechanisms cannot replace fast batches, as tests with NATS 2.15.3 show:
 
 - `Nats-Expected-Last-Msg-Id` is stored with the message. If a reader published a copy with the same
@@ -48,7 +53,7 @@ from mpqueue.forward.nats.messages import AFTER, CONTIGUOUS, HEADERS, Messages
 from mpqueue.forward.nats.receipt import Receipt, hash_offset
 from mpqueue.forward.nats.timeout import unless_stalled
 from mpqueue.forward.record import Record
-from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable
+from mpqueue.forward.sink import RecordRefused, SinkError, SinkRefused, SinkUnavailable
 
 # A write that sends its records one at a time returns after this fraction of its timeout.
 _SERIAL_SHARE = 0.1
@@ -149,17 +154,23 @@ class Publisher:
         # Whether the server has reported a duplicate since the last fast batch. More may follow.
         self._saw_duplicate = False
         self._can_recall = False  # Whether `_recall()` is safe to use.
-        name = re.escape(self._stream.encode())
-        # Matching the usual response is several times faster than parsing it as JSON.
-        self._stored = re.compile(rb'{"stream":"%b", ?"seq":(\d+)}' % name)
+        self._set_domain("")
         self._inbox = ""
         self._exchange_id = self._wanted = 0
         self._acks: dict[int, Any] = {}
+        self._groups: dict[int, dict[int, Any]] = {}  # Each `_acks` of this send, by exchange id.
+        self._conflict: SinkError | None = None  # The error to raise because responses disagree.
         self._batch_responses = fast_batch.Responses(0)
         # The name of any stream other than `_stream` that has responded to the most recently
         # published group of messages, or "". `_expect()` clears it before each group.
         self._other_stream = ""
         self._answered = asyncio.Event()
+
+    def _set_domain(self, domain: str) -> None:
+        self._domain = domain
+        fields = f'"stream":"{self._stream}"' + (domain and f',"domain":"{domain}"')
+        # Matching the usual response is several times faster than parsing it as JSON.
+        self._stored = re.compile(rb'{%b, ?"seq":(\d+)}' % re.escape(fields.encode()))
 
     async def subscribe(self) -> None:
         """Subscribe to the server's responses."""
@@ -170,8 +181,14 @@ class Publisher:
     def configure(self, info: Any, version: tuple[int, ...], clustered: bool) -> str | None:
         """Choose between fast batches and ordinary messages, given the STREAM.INFO response `info`.
 
-        Return a warning if the stream's settings force the records to be sent one at a time.
+        Return a warning if the stream's settings force the records to be sent one at a time. Raise
+        SinkError if a message has received conflicting responses. The sink calls this method after
+        each send, before any item is acked.
         """
+        if self._conflict:
+            raise self._conflict
+        if (domain := info.get("domain", "")) != self._domain:
+            self._set_domain(domain)
         settings, self.totals = info["config"], fast_batch.Totals.of(info, self._subject)
         supported = version >= fast_batch.VERSION
         # `_recall()` requires `fast_batch.VERSION` for a cluster, because a NATS 2.10 cluster
@@ -219,6 +236,8 @@ class Publisher:
 
         async def recall(ids: Sequence[str]) -> list[int]:
             seqs = await self._await(self._recall(ids), timeout_s)
+            if any(seqs):
+                await self._check()  # Another stream may have remembered the ids.
             self._recalled.update(filter(None, seqs))
             return [seq if seq and seq > self._first_batch_after else 0 for seq in seqs]
 
@@ -268,9 +287,10 @@ class Publisher:
         )
 
     def _begin(self, batch: Sequence[Record]) -> None:
-        """Prepare the data that `find_reuse()` needs about the send of `batch`."""
+        """Reset the data that describes the current send, which is that of `batch`."""
         self._is_retry, self._recalled = batch[0].offset <= self._attempted, set()
         self._attempted = max(self._attempted, batch[-1].offset)
+        self._groups.clear()
 
     async def _split(self, batch: Sequence[Record]) -> tuple[dict[int, int], dict[int, Any]]:
         """Separate the records to send from those that the subject already has.
@@ -497,21 +517,37 @@ class Publisher:
     def _expect(self, responses: int) -> str:
         """Start a new group of messages, and return the prefix for their reply subjects.
 
-        Responses to earlier groups are ignored from now on. `responses` is the number of responses
-        after which `_answered` is set. It is 0 for a fast batch, whose end `_batch_responses`
-        detects.
+        Responses to earlier groups are now only checked for conflicts. `responses` is the number of
+        responses after which `_answered` is set. It is 0 for a fast batch, whose end
+        `_batch_responses` detects.
         """
         self._exchange_id += 1
         self._acks, self._wanted, self._other_stream = {}, responses, ""
+        self._groups[self._exchange_id] = self._acks
         self._answered.clear()
         return f"{self._inbox}.{self._exchange_id}"
 
     async def _note_ack(self, message: Any) -> None:
         _, exchange_id, index = message.subject.rsplit(".", 2)
-        if int(exchange_id) == self._exchange_id and (ack := self._parse(message)):
-            self._acks[int(index)] = ack
-            if len(self._acks) == self._wanted:
+        if (acks := self._groups.get(int(exchange_id))) is None:
+            return
+        if ack := self._parse(message):
+            if (first := acks.setdefault(int(index), ack)) is not ack:
+                self._compare(first.get("seq", 0), ack.get("seq", 0))
+            elif acks is self._acks and len(acks) == self._wanted:
                 self._answered.set()
+
+    def _compare(self, first: int, second: int) -> None:
+        """Compare the sequence numbers in two responses to one message. A rejection has 0."""
+        if first == second:
+            return
+        text = (
+            f"a message received conflicting responses from the stream {self._stream}. If another "
+            f"stream with that name receives {self._subject} through a leaf node, rename or delete "
+            "that stream, or add mpq.> to the deny_exports and deny_imports of the leaf connection"
+        )
+        # During an election, a cluster's old and new leader can both respond, so only retry.
+        self._conflict = SinkUnavailable(text) if self._clustered else SinkRefused(text)
 
     async def _note_batch_response(self, message: Any) -> None:
         is_current = message.subject.startswith(f"{self._inbox}.{self._exchange_id}.")
@@ -525,9 +561,14 @@ class Publisher:
             return {"error": {"description": NO_RESPONDER}}
         if stored := self._stored.fullmatch(message.data):
             return {"seq": int(stored[1])}
-        if ((response := json.loads(message.data)).get("stream") or self._stream) == self._stream:
+        stream = (response := json.loads(message.data)).get("stream")
+        # A rejection does not name its domain.
+        domain = self._domain if "error" in response else response.get("domain", "")
+        if not stream or (stream, domain) == (self._stream, self._domain):
             return response
         # Do not accept another stream's ack, because the sink has not checked that stream's
         # settings.
-        self._other_stream = response["stream"]
+        self._other_stream = stream + (
+            f" in the domain {domain!r}" if domain != self._domain else ""
+        )
         return None
