@@ -19,6 +19,7 @@ import errno
 import gc
 import io
 import os
+import stat
 import sys
 import threading
 from collections.abc import Iterable
@@ -50,6 +51,8 @@ _ASYNC_WRAPPERS = (
 )
 # The name that stands for the destination of a plain print(). No variable can have this name.
 STDOUT = "<stdout>"
+# This name is used instead after print(flush=True). Stdout then needs only the check for deletion.
+FLUSHED_STDOUT = "<flushed stdout>"
 # The dotted name of a file gets this suffix, as in "self.log?", if the application catches and
 # ignores its write errors. A failure to flush such a file does not prevent the ack.
 OPTIONAL = "?"
@@ -57,6 +60,8 @@ OPTIONAL = "?"
 # Concurrent flushes of a text file could reorder its data, so each file has a lock.
 _locks: WeakKeyDictionary[Any, threading.RLock] = WeakKeyDictionary()
 os.register_at_fork(after_in_child=_locks.clear)
+# Each file's offset at its last check for deletion, or None if the file needs no further check.
+_offsets: WeakKeyDictionary[Any, int | None] = WeakKeyDictionary()
 
 
 def output_of(call: ast.Call) -> ast.AST | None:
@@ -70,8 +75,8 @@ def output_of(call: ast.Call) -> ast.AST | None:
     elif name in _FILE_FIRST and call.args:
         target = call.args[0]
     elif name == "print" and isinstance(call.func, ast.Name):
-        # Even with flush=True, the file must be checked, because it may have been deleted.
-        target = options.get("file", ast.Name(STDOUT))
+        flushes = getattr(options.get("flush"), "value", None) is True
+        target = options.get("file", ast.Name(FLUSHED_STDOUT if flushes else STDOUT))
     if isinstance(target, ast.Attribute) and target.attr == "buffer":
         target = target.value
     # Ignore stderr, because Python flushes it after every line.
@@ -79,9 +84,12 @@ def output_of(call: ast.Call) -> ast.AST | None:
 
 
 def may_be_file(frame: FrameType, output: str) -> bool:
-    """Return whether the dotted name `output` refers to a writable file, or has no value yet."""
-    value = _value_of(frame, output)
-    return value is None or is_file(value)
+    """Return whether the dotted name `output` needs `flush()`, or has no value yet."""
+    if (file := _file_of(value := _value_of(frame, output))) is None:
+        return value is None
+    is_unbuffered = type(getattr(file, "buffer", None)) is io.FileIO and file.write_through
+    is_flushed = is_unbuffered or output.startswith(FLUSHED_STDOUT)
+    return not is_flushed or _is_deletable(file)
 
 
 def is_file(value: object) -> bool:
@@ -97,7 +105,7 @@ def flush_in_caller(code: CodeType, outputs: Iterable[str]) -> None:
 
 def _value_of(frame: FrameType, output: str) -> object:
     name = output.removesuffix(OPTIONAL)
-    return sys.stdout if name == STDOUT else source.look_up(frame, name)
+    return sys.stdout if name in (STDOUT, FLUSHED_STDOUT) else source.look_up(frame, name)
 
 
 def _file_of(value: Any) -> Any:
@@ -134,24 +142,46 @@ def flush(frame: FrameType, outputs: Iterable[str]) -> None:
     for output in outputs:
         ignored = [OSError] if output.endswith(OPTIONAL) else []
         if file := _file_of(_value_of(frame, output)):
-            # A file that no earlier item has used may be a scratch file that the work has deleted.
-            is_lasting = (lock := _locks.get(file)) is not None or file is sys.__stdout__
-            lock = lock or _locks.setdefault(file, threading.RLock())
+            lock = _locks.get(file) or _locks.setdefault(file, threading.RLock())
             # ValueError means that the file was closed, which has flushed it.
             with suppress(ValueError, *ignored), lock:
-                _flush_completely(file)
-                if is_lasting:
-                    _refuse_deleted(file.fileno())
+                if not output.startswith(FLUSHED_STDOUT):
+                    _flush_completely(file)
+                _refuse_deleted(file)
 
 
-def _refuse_deleted(descriptor: int) -> None:
-    """Raise OSError if the file was deleted, so that nothing can read what the work has written."""
+def _is_deletable(file: Any) -> bool:
+    """Return whether `file` is a regular file that does not also receive stderr.
+
+    A file that receives stderr is a log, and a failure to log must not fail an item.
+    """
     try:
-        # A file that also receives stderr is a log, and a failure to log does not fail an item.
-        is_safe = os.fstat(descriptor).st_nlink or os.path.sameopenfile(descriptor, 2)
-        if is_safe or not descriptors.needs_name(descriptor):
+        descriptor = file.fileno()
+        return stat.S_ISREG(os.fstat(descriptor).st_mode) and not os.path.sameopenfile(
+            descriptor, 2
+        )
+    except OSError, ValueError:  # The file or stderr is closed.
+        return False
+
+
+def _refuse_deleted(file: Any) -> None:
+    """Raise OSError if `file` was written to since the last call, and nothing can read that data.
+
+    The first call checks only stdout. Another new file may be a scratch file that the work deleted.
+    """
+    if (before := _offsets.get(file, -1)) is None:
+        return
+    try:
+        offset = os.lseek(descriptor := file.fileno(), 0, os.SEEK_CUR)
+        is_written = offset != before if before >= 0 else offset and file is sys.__stdout__
+        if not is_written or os.fstat(descriptor).st_nlink:
+            _offsets[file] = offset
             return
-    except OSError:  # The application has closed a descriptor.
+        is_lost = _is_deletable(file) and descriptors.needs_name(descriptor)
+    except OSError:  # The file is not seekable, or the application has closed its descriptor.
+        is_lost = False
+    if not is_lost:
+        _offsets[file] = None
         return
     path = linux.descriptor_path(descriptor).removesuffix(" (deleted)")
     raise OSError(

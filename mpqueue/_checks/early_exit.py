@@ -20,6 +20,7 @@ from mpqueue.exceptions import UnsettledItem
 
 type _Loop = ast.For | ast.AsyncFor | ast.While
 _LOOPS = ast.For, ast.AsyncFor, ast.While
+_NEUTRAL = ast.withitem, ast.Compare, ast.UnaryOp, ast.If, ast.While
 _SCOPES = ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Lambda
 
 
@@ -42,8 +43,8 @@ def early_exits(code: CodeType) -> dict[int, int]:
     found: dict[int, int] = {}
     if source.count_managers(code):
         with suppress(*source.UNREADABLE):
-            for block, loop in _blocks_in(source.definition(code), None):
-                if line := _early_exit(block, loop):
+            for block, loop in _blocks_in(tree := source.definition(code), None):
+                if line := _early_exit(block, loop, tree):
                     entries = (entry.context_expr.lineno for entry in block.items)
                     found |= dict.fromkeys((block.lineno, *entries), line)
     return found
@@ -59,66 +60,83 @@ def _blocks_in(node: ast.AST, loop: _Loop | None) -> Iterator[tuple[ast.With, _L
             yield from _blocks_in(child, node if is_body else loop)  # type: ignore[arg-type]
 
 
-def _early_exit(block: ast.With, loop: _Loop) -> int:
-    """Return the line of an exit from `loop` that precedes the block's use of its item, or 0."""
-    names = set[str]()
-    for entry in block.items:
-        if isinstance(entry.context_expr, ast.Name):
-            names |= _names(entry.context_expr) | _names(entry.optional_vars)
-        elif getattr(getattr(entry.context_expr, "func", None), "attr", "").startswith("reserve"):
-            names |= _names(entry.optional_vars)
-    if not _may_be_unused(names, block, loop):
+def _early_exit(block: ast.With, loop: _Loop, tree: ast.AST) -> int:
+    """Return the line of an exit from `loop` that precedes the block's use of its item, or 0.
+
+    `tree` is the function or module that contains `loop`.
+    """
+    if not (exits := list(_exits(block))):
         return 0
-    line = 0
-    for statement in _in_order(block.body, names):
-        if names & _names(statement):
-            return line
-        line = line or next(_exits(statement), 0)
-    return 0
+    first = min(exits, key=_start)
+    end = first.end_lineno or 0, first.end_col_offset or 0
+    names = _item_names(block, loop)
+    closures = (x for x in ast.walk(tree) if isinstance(x, _SCOPES) and x is not tree)
+    if any(names & _free_names(each) for each in closures):
+        return 0
+    # A later statement in a `finally` clause or an inner loop can run before the block ends.
+    for node in ast.walk(block):
+        parts = [node] if isinstance(node, _LOOPS) else getattr(node, "finalbody", [])
+        if first in ast.walk(node) and any(use for x in parts for use in _uses(x, names)):
+            return 0
+    # If the exit is in an `else` clause, the body of its `if` statement has not run.
+    branches = (x for x in ast.walk(block) if isinstance(x, ast.If) and first in x.orelse)
+    skipped = {node for branch in branches for each in branch.body for node in ast.walk(each)}
+    uses = list(_uses(loop, names))
+    if any(_start(name) < end and name not in skipped for name, _ in uses):
+        return 0
+    inside = set(ast.walk(block))
+    return first.lineno if any(name in inside and is_work for name, is_work in uses) else 0
 
 
-def _may_be_unused(names: set[str], block: ast.With, loop: _Loop) -> bool:
-    """Return whether `loop` assigns one of `names`, and does not use it before entering `block`."""
-    is_assigned = False
-    for parent in ast.walk(loop):
+def _item_names(block: ast.With, loop: _Loop) -> set[str]:
+    """Return the variables that may be the block's item, and that `loop` assigns."""
+    entered: list[str] = []
+    for entry in block.items:
+        called = getattr(getattr(entry.context_expr, "func", None), "attr", "")
+        if isinstance(entry.context_expr, ast.Name) or called.startswith("reserve"):
+            entered += map(source.dotted_name, (entry.context_expr, entry.optional_vars))
+    # In `for item, value in pairs:`, the other variable may have been derived from the item.
+    is_counted = source.dotted_name(getattr(getattr(loop, "iter", 0), "func", None)) == "enumerate"
+    return {
+        node.id
+        for parent in ast.walk(loop)
+        if is_counted or not isinstance(parent, ast.Tuple)
+        for node in ast.iter_child_nodes(parent)
+        if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store) and node.id in entered
+    }
+
+
+def _uses(tree: ast.AST, names: set[str]) -> Iterator[tuple[ast.Name, bool]]:
+    """Yield each use of `names` in `tree`, and whether that use can access the item's content.
+
+    Entering the item, reading its `seq` and a test such as `item is None` are not uses.
+    """
+    for parent in ast.walk(tree):
+        attribute = parent.attr if isinstance(parent, ast.Attribute) else None
+        if attribute == "seq" or isinstance(parent, _NEUTRAL):
+            continue
         for node in ast.iter_child_nodes(parent):
-            if not isinstance(node, ast.Name) or node.id not in names:
-                continue
-            if isinstance(node.ctx, ast.Store):
-                # In `for item, value in pairs:`, the other variable may come from the item.
-                is_counted = source.dotted_name(getattr(getattr(loop, "iter", 0), "func", None))
-                if isinstance(parent, ast.Tuple) and is_counted != "enumerate":
-                    return False
-                is_assigned = True
-            elif node.lineno < block.lineno and not _is_none_test(parent):
-                return False
-    return is_assigned
+            if isinstance(node, ast.Name) and node.id in names and isinstance(node.ctx, ast.Load):
+                yield node, attribute in (None, "value", "body", "headers")
 
 
-def _is_none_test(parent: ast.AST) -> bool:
-    """Return whether a variable directly below `parent` is only tested, as in `item is None`."""
-    return isinstance(parent, ast.Compare | ast.UnaryOp | ast.If | ast.While)
-
-
-def _in_order(body: list[ast.stmt], names: set[str]) -> Iterator[ast.stmt]:
-    """Yield the statements of `body`, replacing each `try` statement with its own statements."""
-    for statement in body:
-        # A `finally` clause that refers to the item can settle it after any exit.
-        if isinstance(statement, ast.Try) and not any(
-            names & _names(each) for each in statement.finalbody
-        ):
-            yield from _in_order(statement.body, names)
-        yield statement
-
-
-def _exits(node: ast.AST, in_inner_loop: bool = False) -> Iterator[int]:
-    """Yield the line of each statement in `node` that ends the enclosing loop."""
+def _exits(node: ast.AST, in_inner_loop: bool = False) -> Iterator[ast.stmt]:
+    """Yield each statement in `node` that ends the enclosing loop."""
     if isinstance(node, ast.Return) or (isinstance(node, ast.Break) and not in_inner_loop):
-        yield node.lineno
+        yield node
     elif not isinstance(node, _SCOPES):
         for child in ast.iter_child_nodes(node):
             yield from _exits(child, in_inner_loop or isinstance(node, _LOOPS))
 
 
-def _names(node: ast.AST | None) -> set[str]:
-    return {each.id for each in ast.walk(node) if isinstance(each, ast.Name)} if node else set()
+def _free_names(scope: ast.AST) -> set[str]:
+    """Return the variables that a function or class reads but does not assign."""
+    read, assigned = set[str](), {x.arg for x in ast.walk(scope) if isinstance(x, ast.arg)}
+    for node in ast.walk(scope):
+        if isinstance(node, ast.Name):
+            (read if isinstance(node.ctx, ast.Load) else assigned).add(node.id)
+    return read - assigned
+
+
+def _start(node: ast.stmt | ast.expr) -> tuple[int, int]:
+    return node.lineno, node.col_offset

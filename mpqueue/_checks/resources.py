@@ -117,8 +117,8 @@ class _Search:
 
     def _translate(self, node: ast.AST | None, scope: _Scope) -> Iterator[str]:
         match node:
-            case ast.Name(buffered_output.STDOUT):
-                yield buffered_output.STDOUT
+            case ast.Name((buffered_output.STDOUT | buffered_output.FLUSHED_STDOUT) as name):
+                yield name
             case ast.Name(name):
                 if name not in scope.local_names:
                     yield self._nonlocal(name, scope.function) if scope.function else name

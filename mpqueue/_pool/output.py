@@ -233,9 +233,7 @@ class OpenFiles:
             self._openers[file.fileno()] = threading.current_thread()
         _watch(file)
         self._watch_deletion(file)
-        # The file of a background thread may merely happen to be open when a job ends.
-        if threading.current_thread() is threading.main_thread():
-            self.truncations.add(_layers(file)[-1])
+        self.truncations.add(_layers(file)[-1])
 
     def _watch_deletion(self, file: Any) -> None:
         with contextlib.suppress(AttributeError, OSError, ValueError):  # The file was closed.

@@ -36,6 +36,7 @@ from mpqueue._pool.shutdown import Shutdown
 from mpqueue._pool.supervisor import PollTarget, Supervisor
 from mpqueue._pool.truncated_files import Event, Truncations
 from mpqueue._pool.worker import Slot, Worker
+from mpqueue._util import linux
 from mpqueue._util.display import human_time
 from mpqueue._util.durations import MIN_POLL_S
 from mpqueue._util.plural import count
@@ -548,12 +549,15 @@ class Scheduler(Supervisor):
         for worker in self._workers:
             if worker.idle:
                 self._quit(worker)
-            elif self._truncations.outputs and not (worker.ready or worker.quitting):
-                # The worker may have erased an output file, which it reports once it has started.
-                worker.quit(QUIT_SECONDS)
         others = [each for each in self._workers if not each.quitting]
         try:
             for worker in others:
+                if self._truncations.outputs and not (worker.ready or worker.has_exited()):
+                    # The worker is still starting, so it has not reported the files that it has
+                    # truncated. Suspend it first, so that it cannot open another one.
+                    worker.signal(signal.SIGSTOP)
+                    for path in self._truncations.outputs & linux.written_paths(worker.pid):
+                        self._note_truncation("truncated", path)
                 self._remove(worker)
             self._wait_for_exits()
         finally:

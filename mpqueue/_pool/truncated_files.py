@@ -5,6 +5,7 @@ to the supervisor, which compares the paths.
 """
 
 import contextlib
+import functools
 import io
 import os
 import stat
@@ -44,14 +45,15 @@ class TruncationWatch:
         """Yield the events since the last call, each with a path. Call this method after a flush.
 
         A file is "truncated" when a call first finds it open. It is "extended" when a later call
-        first finds more data in it, unless it belongs to a logging handler.
+        first finds more data in it, unless it belongs to a logging handler or the application has
+        called its seek() method. A heartbeat or lock file is rewritten in that way.
         """
-        for reference, (path, offset) in list(self._offsets.items()):
+        for reference, (path, offset) in self._offsets.copy().items():
             file = reference()
             if file is None or file.closed:
-                del self._offsets[reference]
+                self._offsets.pop(reference, None)
             elif _offset_of(file) > offset:
-                del self._offsets[reference]
+                self._offsets.pop(reference, None)
                 if not is_log(file.fileno()):
                     yield "extended", path
         while self._new:
@@ -61,7 +63,14 @@ class TruncationWatch:
                     if path not in self._reported:
                         self._reported.add(path)
                         self._offsets[reference] = path, _offset_of(file)
+                        vars(file)["seek"] = functools.partial(self._seek, reference)
                         yield "truncated", path
+
+    def _seek(self, reference: weakref.ref[Any], *arguments: int) -> int:
+        file: Any = reference()
+        if arguments != (0, os.SEEK_CUR):  # That call only reads the offset.
+            self._offsets.pop(reference, None)
+        return io.FileIO.seek(file, *arguments)
 
 
 def _offset_of(file: io.FileIO) -> int:

@@ -308,6 +308,16 @@ def descriptor_path(descriptor: int) -> str:
     return os.readlink(descriptor_link(descriptor))
 
 
+def written_paths(pid: int) -> set[str]:
+    """Return the paths of the files that a process has open for writing, as far as visible."""
+    paths = set()
+    for link in glob.iglob(f"/proc/{pid}/fd/*"):
+        with contextlib.suppress(OSError):  # The descriptor may have been closed meanwhile.
+            if os.lstat(link).st_mode & stat.S_IWUSR:
+                paths.add(os.readlink(link))
+    return paths
+
+
 def is_abandoned(descriptor: int) -> bool:
     """Return whether a file was deleted, and no visible process has it open for reading.
 

@@ -26,7 +26,6 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
-from operator import attrgetter
 from typing import Any
 
 from mpqueue._native import process_key
@@ -312,33 +311,25 @@ def _close_in_isolation(handles: list[Any]) -> bool:
     whether the handles were closed. This requires Linux 5.9.
     """
     # gevent replaces threads with greenlets, which share the caller's descriptor table.
-    names = "start_new_thread", "allocate_lock"
-    get_original = loaded("gevent.monkey.get_original")
-    start, new_lock = (
-        get_original("_thread", names) if get_original else attrgetter(*names)(_thread)
-    )
-    caller, running, closed = linux.thread_id(), new_lock(), list[bool]()
+    name, get_original = "start_joinable_thread", loaded("gevent.monkey.get_original")
+    start = get_original("_thread", name) if get_original else getattr(_thread, name)
+    caller, closed = linux.thread_id(), list[bool]()
 
     def close() -> None:
-        try:
-            if linux.thread_id() == caller:  # Another library, such as eventlet, replaces threads.
-                return
-            signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-            if linux.drop_descriptor_table():
-                for handle in handles:
-                    handle.close()
-                closed.append(True)
-        finally:
-            running.release()
+        if linux.thread_id() == caller:  # Another library, such as eventlet, replaces threads.
+            return
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        if linux.drop_descriptor_table():
+            for handle in handles:
+                handle.close()
+            closed.append(True)
 
     collecting = gc.isenabled()
     # Suspend garbage collection. It could run the application's finalizers in the closing thread,
     # which has no file descriptors.
     gc.disable()
     try:
-        running.acquire()
-        start(close, ())
-        running.acquire(timeout=_PARENT_EXIT_S)
+        start(close).join(_PARENT_EXIT_S)
     finally:
         if collecting:
             gc.enable()

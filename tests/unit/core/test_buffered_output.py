@@ -487,6 +487,8 @@ BLOCK = "with q.consumer() as c, c.reserve(): "
         ("", "print(q.get()); q.task_done()", 1, 2),
         ("out = open('out', 'a')", BLOCK + "out.write('1')", 1, 2),
         ("out = open('out', 'a+')", BLOCK + "out.write('1')", 1, 0),
+        ("out = open('out', 'a')", BLOCK + "n or out.write('1')", 1, 0),
+        ("", BLOCK + "f = g = open('x', 'w'); f.write('1'); g.write('1'); os.unlink('x')", 3, 0),
         ("os.dup2(1, 2)", BLOCK + "print(n)", 1, 0),
         ("", BLOCK + "f = open('scratch', 'w'); f.write('1'); os.unlink('scratch')", 3, 0),
     ],

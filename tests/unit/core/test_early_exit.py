@@ -15,6 +15,10 @@ from mpqueue.stores import MemoryStore, StoreQueue
 FOR = "for item in c.drain():\n with item:\n  "
 # In each program, `work(item)` processes an item, and `stop()` is true once two are processed.
 REFUSED = [
+    FOR + "if not stop(): work(item.value)\n  else: break",
+    FOR + "if stop(): break\n  else: work(item.value)",
+    FOR + "with contextlib.nullcontext():\n   if stop(): break\n   work(item.value)",
+    FOR + "if item.seq == last: break\n  work(item.value)",
     FOR + "if stop(): break\n  work(item)",
     FOR + "print('next')\n  if stop(): return\n  work(item)",
     FOR + "try:\n   if stop(): break\n   work(item)\n  except OSError: pass",
@@ -27,15 +31,20 @@ REFUSED = [
     "  if stop(): break\n  work(item)",
 ]
 ALLOWED = [
+    FOR + "work('tick')\n  if stop(): break\n  print(item.seq, item.id)",
+    FOR + "while True:\n   if stop(): return\n   work(item)\n   break\n if stop(): break",
+    "def run(): work(item)\n" + FOR + "run()\n  if stop(): break\n  print(item.value)",
+    "for item in c.drain():\n with item, contextlib.nullcontext(item.value) as job:\n  work(job)\n"
+    "  if stop(): break\n  print(item.value)",
     FOR + "work(item)\n  if stop(): break",
     FOR + "if stop():\n   item.release()\n   break\n  work(item)",
     FOR + "for n in range(3): break\n  work(item)\n if stop(): break",
     FOR + "def helper(): return\n  work(item)\n if stop(): break",
     FOR + "try:\n   if stop(): break\n   work(item); item.ack()\n  finally:\n"
     "   if item.seq == last: item.release()",
-    "for item in c.drain():\n work(item)\n with item:\n  if stop(): break\n  print(item.seq)",
+    "for item in c.drain():\n work(item)\n with item:\n  if stop(): break\n  print(item)",
     "for item, _ in ((x, work(x)) for x in c.drain()):\n with item:\n  if stop(): break\n"
-    "  print(item.seq)",
+    "  print(item)",
     "for item in c.drain():\n with item: work(item)\n with (lock := contextlib.nullcontext()):\n"
     "  if stop(): break\n  print(lock)",
 ]

@@ -5,6 +5,7 @@ import logging
 import multiprocessing
 import os
 import shelve
+import signal
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,6 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
-from mpqueue._pool.scheduler import Scheduler
 
 pytestmark = pytest.mark.extended
 kept: list[Any] = []
@@ -36,21 +36,15 @@ def test_the_pool_stops_if_a_new_worker_truncates_the_output(
     assert len(q) >= 16
 
 
-def test_a_worker_that_is_still_starting_when_the_queue_is_empty_reports_its_truncation(
-    open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_a_truncation_by_a_worker_that_never_finishes_starting_is_reported(
+    open_queue: OpenQueue, tmp_path: Path
 ) -> None:
     def connect() -> None:
-        if not first.acquire(block=False):
-            closing.wait()
         kept.append((tmp_path / "out").open("wb"))
+        if opened.wait():  # Only one worker gets the index 0.
+            signal.pause()
 
-    def close(self: Scheduler, original: Any = Scheduler.close) -> None:
-        closing.set()
-        original(self)
-
-    context = multiprocessing.get_context("fork")
-    first, closing = context.Semaphore(), context.Event()
-    monkeypatch.setattr(Scheduler, "close", close)
+    opened = multiprocessing.get_context("fork").Barrier(2)
     with pytest.raises(OSError, match="several workers"):
         work(open_queue(), lambda value: kept[0].write(value), 3, processes=2, initializer=connect)
 
@@ -63,17 +57,20 @@ def test_a_shared_lock_file_or_log_causes_only_one_warning(
         kept.extend((tmp_path / name).open(mode) for name, mode in modes.items())
         kept[2].write(b"the process ID")
         kept.append(logging.FileHandler(tmp_path / "log", "w"))
+        kept.append((tmp_path / "heartbeat").open("w"))
 
     def handle(value: bytes) -> None:
         for file in *kept[:2], supervisors:
             file.write(value)
         kept[3].emit(logging.makeLogRecord({}))
+        kept[4].seek(0)
+        kept[4].write("alive")
         (tmp_path / "latest").write_bytes(value)
 
     with (tmp_path / "inherited").open("wb") as supervisors:
         summary = work(open_queue(), handle, 6, initializer=connect, max_tasks_per_worker=2)
     warned = [Path(each.partition(":")[0]).name for each in caplog.messages if "erases" in each]
-    assert (summary.done, summary.exit_code, sorted(warned)) == (6, 0, ["lock", "log"])
+    assert (summary.done, summary.exit_code, sorted(warned)) == (6, 0, ["heartbeat", "lock", "log"])
 
 
 @pytest.mark.parametrize(
