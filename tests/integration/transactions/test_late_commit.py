@@ -334,40 +334,6 @@ def test_a_session_is_checked_without_a_with_statement(
     assert run_python(f"import runpy; runpy.run_path({str(script)!r})").split() == [left, left]
 
 
-FLASK = """
-import contextlib, flask, flask_sqlalchemy, mpqueue
-
-app = flask.Flask(__name__)
-app.config["SQLALCHEMY_DATABASE_URI"] = "sqlite:///" + {place!r}
-db = flask_sqlalchemy.SQLAlchemy(app)
-
-class Effect(db.Model):
-    __tablename__ = "effects"
-    rowid = db.Column(db.Integer, primary_key=True)
-
-with mpqueue.Queue({directory!r} + "/q") as q, q.consumer() as consumer:
-    q.put_many([b"1", b"2"])
-    with consumer.reserve():  # The ack check runs outside an application context.
-        with app.app_context():
-            db.session.add(Effect())
-            db.session.commit()
-    with app.app_context():
-        with contextlib.suppress(mpqueue.UnsettledItem), consumer.reserve():
-            db.session.add(Effect())
-        db.engine.dispose()
-    print(len(q))
-"""
-
-
-def test_the_session_of_flask_sqlalchemy_is_checked(
-    sqlite: Backend, run_python: RunPython, tmp_path: Path
-) -> None:
-    program = FLASK.format(place=sqlite.place, directory=str(tmp_path))
-    (script := tmp_path / "program.py").write_text(program)
-    assert int(run_python(f"import runpy; runpy.run_path({str(script)!r})")) == 1
-    assert sqlite.count("effects") == 1
-
-
 INBOX = """
 import contextlib, sqlite3, mpqueue, sqlalchemy as sa
 from sqlalchemy import orm

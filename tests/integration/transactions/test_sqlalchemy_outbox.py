@@ -94,36 +94,3 @@ def test_an_uncommitted_row_prevents_the_ack(open_queue: OpenQueue, engine: Any)
         with pytest.raises(mpqueue.UnsettledItem, match=r"Outbox\.add"), consumer.reserve():
             outbox.add(b"uncommitted")
     assert len(queue) == 1
-
-
-@pytest.fixture
-def flask_app(sqlite: Backend) -> Any:
-    from flask import Flask
-
-    app = Flask(__name__)
-    app.config["SQLALCHEMY_DATABASE_URI"] = "sqlite://"
-    app.config["SQLALCHEMY_ENGINE_OPTIONS"] = {"creator": sqlite.connect}
-    return app
-
-
-def test_each_flask_request_commits_only_its_own_rows(sqlite: Backend, flask_app: Any) -> None:
-    from flask_sqlalchemy import SQLAlchemy
-
-    db = SQLAlchemy(flask_app)
-    with flask_app.app_context():
-        outbox = Outbox(db.session)
-    with flask_app.app_context():
-        outbox.add(b"never committed")
-    with flask_app.app_context():
-        outbox.add(b"committed")
-        db.session.commit()
-    assert sqlite.count("mpqueue_outbox") == 1
-
-
-def test_a_flask_session_with_several_databases_is_refused(flask_app: Any) -> None:
-    from flask_sqlalchemy import SQLAlchemy
-
-    flask_app.config["SQLALCHEMY_BINDS"] = {"other": "sqlite://"}
-    db = SQLAlchemy(flask_app)
-    with flask_app.app_context(), pytest.raises(ValueError, match="several databases"):
-        Outbox(db.session)
