@@ -48,6 +48,7 @@ from mpqueue._util import log, state_file
 from mpqueue._util.deadlines import monotonic
 from mpqueue._util.durations import polling_interval
 from mpqueue._util.plural import count
+from mpqueue._util.signals import call_uninterrupted
 from mpqueue.codecs import registry
 from mpqueue.codecs.encrypted import is_encrypted
 from mpqueue.codecs.plain import check_json_keys
@@ -575,13 +576,20 @@ class Relay:
             raise ValueError(
                 f"the body is not valid for the queue's codec {codec!r}: {error}"
             ) from None
-        # This put does not wait for the disk, because _finish() flushes the whole batch.
-        ticket = self._queue._claim(data, once.with_id(key, data, stored), timeout)[1]
-        self.relayed += 1
-        self._put.add(row)
-        # Ticket 0 means that the put needs no flush, but has left the preallocation of the next
-        # segment file to _await_flush().
-        if ticket == 0:
+
+        def put(timeout: float = 0) -> bool:
+            # This put does not wait for the disk, because _finish() flushes the whole batch.
+            ticket = self._queue._claim(data, once.with_id(key, data, stored), timeout)[1]
+            self.relayed += 1
+            self._put.add(row)
+            return ticket == 0
+
+        # A signal just after the put would leave the row unrecorded, so it would be put again.
+        try:
+            must_preallocate = call_uninterrupted(put)
+        except Full, LockTimeout:  # A wait must be interruptible.
+            must_preallocate = put(timeout)
+        if must_preallocate:  # The put needs no flush, but has left the next segment to this call.
             self._queue._await_flush(0)
 
     def _finish(self, done: list[tuple[int, int]], refused: list[tuple[str, int]]) -> int:

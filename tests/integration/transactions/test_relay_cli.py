@@ -4,6 +4,8 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -67,6 +69,24 @@ def test_relay_runs_until_it_receives_a_signal(sqlite: Backend, q: mpqueue.Queue
         _, stderr = process.communicate()
         assert process.returncode == 143
         assert stderr == "mpqueue: 3 relayed, 0 skipped, 0 refused\n"
+
+
+def test_a_signal_just_after_a_put_does_not_cause_a_duplicate(
+    sqlite: Backend, q: mpqueue.Queue
+) -> None:
+    def claim(*arguments: Any, original: Any = q._claim) -> Any:
+        result = original(*arguments)
+        signal.raise_signal(signal.SIGINT)
+        return result
+
+    _fill(sqlite, 2)
+    with Relay(sqlite.connect(), q) as relay:
+        interrupting = mock.patch.object(type(q), "_claim", staticmethod(claim))
+        with interrupting, pytest.raises(KeyboardInterrupt):
+            relay.step()
+        assert (relay.relayed, len(q)) == (1, 1)
+        relay.step()
+        assert (relay.relayed, len(q)) == (2, 2)
 
 
 @pytest.mark.extended
