@@ -37,9 +37,8 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from types import FrameType
 from typing import Any, NamedTuple, Self
 
-from mpqueue._checks import uncommitted, unwinding
+from mpqueue._checks import inbox_blocks, uncommitted, unwinding
 from mpqueue._checks.block_resources import before_commit
-from mpqueue._checks.inbox_blocks import USE_THE_LIST, WatchedItems, discards_result
 from mpqueue._checks.yield_check import refuse_yield
 from mpqueue._core import retries
 from mpqueue._core.consumer import Consumer, Item
@@ -110,7 +109,7 @@ class _Acked(NamedTuple):
 
 def _ignores_result(caller: FrameType) -> bool:
     """Return whether the `with` statement that `caller` is entering ignores the yielded value."""
-    return discards_result(caller.f_code, caller.f_lasti)
+    return inbox_blocks.discards_result(caller.f_code, caller.f_lasti)
 
 
 def _require_unsettled(batch: list[Item[Any]]) -> None:
@@ -393,13 +392,13 @@ class Inbox:
                 if ignored and 0 < len(fresh) < len(given):
                     raise UnsettledItem(
                         "some of the items are duplicates, which this block would apply again, so "
-                        f"it did not run and the items stay queued; {USE_THE_LIST}"
+                        f"it did not run and the items stay queued; {inbox_blocks.USE_THE_LIST}"
                     )
                 for item in batch:
                     item._blocks += 1
                 before, interrupted = uncommitted.puts_started(), interrupts()
                 on_entry = id(sys.exception())
-                pending = WatchedItems(fresh.values())
+                pending = inbox_blocks.WatchedItems(fresh.values())
                 undoing = self._undoing(bool(given and not fresh), lambda: not pending._is_used)
                 with self._refusing_copies(fresh), undoing:
                     yield pending
@@ -432,6 +431,7 @@ class Inbox:
                 raise
         self.fresh += len(fresh)
         self.repeats += len(batch) - len(fresh)
+        inbox_blocks.warn_if_requeued(batch, fresh, self._consumer.queue.uuid)
         for item in batch:
             item._blocks -= 1
             if item._blocks:

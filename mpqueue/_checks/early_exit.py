@@ -1,4 +1,4 @@
-"""Refuse a `with item:` block that can end its loop before it has used the item.
+"""Refuse a `with item:` block that can end before its item is processed.
 
     for item in consumer:
         with item:
@@ -22,42 +22,62 @@ type _Loop = ast.For | ast.AsyncFor | ast.While
 _LOOPS = ast.For, ast.AsyncFor, ast.While
 _NEUTRAL = ast.withitem, ast.Compare, ast.UnaryOp, ast.If, ast.While
 _SCOPES = ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Lambda
+_LEAVES_LOOP = (
+    "can leave its loop at line {} before it has used its item, which would ack that item. Nothing "
+    "was acked. Call item.release() before leaving the loop, or test the condition after the block"
+)
+_ONLY_RETURNS = (
+    "only returns its item, which would be acked before the caller has processed it. Nothing was "
+    "acked. Return the item without a `with` block, and enter it in the caller. To ack an item "
+    "before it is processed, use consumer.take()"
+)
 
 
 def refuse_early_exit(frame: FrameType) -> None:
-    """Raise UnsettledItem if `frame` is entering a block that can end its loop too early."""
-    if line := early_exits(frame.f_code).get(frame.f_lineno):
-        raise UnsettledItem(
-            f"{frame.f_code.co_filename}:{line} can leave the loop before the `with` block at line "
-            f"{frame.f_lineno} has used its item, which would ack that item. Nothing was acked. "
-            "Call item.release() before leaving the loop, or test the condition after the block"
-        )
+    """Raise UnsettledItem if `frame` is entering a block that can end before its work is done."""
+    if problem := early_exits(frame.f_code).get(frame.f_lineno):
+        place = f"{frame.f_code.co_filename}:{frame.f_lineno}"
+        raise UnsettledItem(f"the `with` block at {place} {problem}")
 
 
 @code_cache
-def early_exits(code: CodeType) -> dict[int, int]:
-    """Map each line of a `with` statement that has an early exit to the line of that exit.
+def early_exits(code: CodeType) -> dict[int, str]:
+    """Map each line of a `with` statement that has an early exit to a description of that exit.
 
     The result is empty if the source code is unavailable.
     """
-    found: dict[int, int] = {}
+    found: dict[int, str] = {}
     if source.count_managers(code):
         with suppress(*source.UNREADABLE):
             for block, loop in _blocks_in(tree := source.definition(code), None):
-                if line := _early_exit(block, loop, tree):
+                problem = _ONLY_RETURNS if _only_returns(block) else ""
+                if loop and (line := _early_exit(block, loop, tree)):
+                    problem = _LEAVES_LOOP.format(line)
+                if problem:
                     entries = (entry.context_expr.lineno for entry in block.items)
-                    found |= dict.fromkeys((block.lineno, *entries), line)
+                    found |= dict.fromkeys((block.lineno, *entries), problem)
     return found
 
 
-def _blocks_in(node: ast.AST, loop: _Loop | None) -> Iterator[tuple[ast.With, _Loop]]:
-    """Yield each `with` statement in `node` that is in a loop, and the innermost such loop."""
-    if loop and isinstance(node, ast.With):
+def _blocks_in(node: ast.AST, loop: _Loop | None) -> Iterator[tuple[ast.With, _Loop | None]]:
+    """Yield each `with` statement in `node`, and the innermost loop around it."""
+    if isinstance(node, ast.With):
         yield node, loop
     for child in ast.iter_child_nodes(node):
         if not isinstance(child, (ast.expr, *_SCOPES)):
             is_body = isinstance(node, _LOOPS) and child in node.body
             yield from _blocks_in(child, node if is_body else loop)  # type: ignore[arg-type]
+
+
+def _only_returns(block: ast.With) -> bool:
+    """Return whether `block` is `with consumer.reserve() as item: return item.value` or similar."""
+    match block:
+        case ast.With(
+            [ast.withitem(ast.Call() as call, ast.Name(item))],
+            [ast.Return(ast.Name(name) | ast.Attribute(ast.Name(name), "value" | "body"))],
+        ):
+            return name == item and source.called_name(call) == "reserve"
+    return False
 
 
 def _early_exit(block: ast.With, loop: _Loop, tree: ast.AST) -> int:

@@ -5,12 +5,14 @@ that ignores this result would process a redelivered item twice.
 """
 
 import dis
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from types import CodeType
 from typing import Any
 
 from mpqueue._checks.code_cache import code_cache
+from mpqueue._model import once
 from mpqueue._native import BatchLoop
+from mpqueue._util import log
 from mpqueue.exceptions import UnsettledItem
 
 USE_THE_LIST = "write `with inbox.once_many(items) as new:` and process every item in `new`"
@@ -33,6 +35,24 @@ def discards_result(code: CodeType, offset: int) -> bool:
     loads = (_names(each)["STORE" in each.opname :] for each in steps if "LOAD" in each.opname)
     is_read = any(name in names or "locals" in names for names in loads)
     return following.opname.startswith("STORE_FAST") and not is_read
+
+
+def warn_if_requeued(batch: Iterable[Any], fresh: Container[str], uuid: str) -> None:
+    """Warn if an inbox has skipped an item that was moved within the queue with this UUID.
+
+    A recurring job that requeues itself keeps its ID, so the inbox would run it only once. `fresh`
+    has the identities of the items in `batch` that were not skipped.
+    """
+    for item in batch:
+        if item.id in fresh or item.id.endswith(f":{item.seq}"):
+            continue
+        if item.id.startswith(uuid) and once.ID not in item.headers:
+            log.warn_rarely(
+                "queue %s: an inbox skipped item %s, because it had applied that item before a "
+                "requeue or redrive. To run a job again, put a new item instead",
+                uuid,
+                item.id,
+            )
 
 
 def _names(step: dis.Instruction) -> tuple[Any, ...]:

@@ -15,6 +15,7 @@ from mpqueue.stores import MemoryStore, StoreQueue
 FOR = "for item in c.drain():\n with item:\n  "
 # In each program, `work(item)` processes an item, and `stop()` is true once two are processed.
 REFUSED = [
+    "def fetch():\n with c.reserve() as item: return item.value\nwork(fetch())",
     FOR + "if not stop(): work(item.value)\n  else: break",
     FOR + "if stop(): break\n  else: work(item.value)",
     FOR + "with contextlib.nullcontext():\n   if stop(): break\n   work(item.value)",
