@@ -127,9 +127,16 @@ class Publisher:
 
     `check` is a function that reads the stream's current description and passes it to
     `configure()`. It must raise if the stream is unavailable or no longer accepts the subject.
+    `refusal` creates an error after which the sink treats missing messages as possibly lost.
     """
 
-    def __init__(self, messages: Messages, check: Callable[[], Awaitable[object]]) -> None:
+    def __init__(
+        self,
+        messages: Messages,
+        check: Callable[[], Awaitable[object]],
+        refusal: Callable[[str], SinkError],
+    ) -> None:
+        self._refusal = refusal
         self._client, self._stream = messages.client, messages.stream
         self._subject, self._messages, self._check = messages.subject, messages, check
         self.inventory = Inventory(messages)
@@ -159,7 +166,8 @@ class Publisher:
         self._exchange_id = self._wanted = 0
         self._acks: dict[int, Any] = {}
         self._groups: dict[int, dict[int, Any]] = {}  # Each `_acks` of this send, by exchange id.
-        self._conflict: SinkError | None = None  # The error to raise because responses disagree.
+        self._has_conflict = False  # Whether two responses to one message have disagreed.
+        self._unverified_seq = 0  # The highest confirmed number that `configure()` has not checked.
         self._batch_responses = fast_batch.Responses(0)
         # The name of any stream other than `_stream` that has responded to the most recently
         # published group of messages, or "". `_expect()` clears it before each group.
@@ -182,11 +190,10 @@ class Publisher:
         """Choose between fast batches and ordinary messages, given the STREAM.INFO response `info`.
 
         Return a warning if the stream's settings force the records to be sent one at a time. Raise
-        SinkError if a message has received conflicting responses. The sink calls this method after
-        each send, before any item is acked.
+        SinkError if a confirmation may have come from another stream. The sink calls this method
+        after each send, before any item is acked.
         """
-        if self._conflict:
-            raise self._conflict
+        self._require_one_stream(info["state"]["last_seq"])
         if (domain := info.get("domain", "")) != self._domain:
             self._set_domain(domain)
         settings, self.totals = info["config"], fast_batch.Totals.of(info, self._subject)
@@ -205,6 +212,23 @@ class Publisher:
             f"must be sent one at a time to stay in order; run nats stream edit {self._stream} "
             "--allow-fast"
         )
+
+    def _require_one_stream(self, last_seq: int) -> None:
+        confirmed, self._unverified_seq = self._unverified_seq, 0
+        if self._has_conflict:
+            problem = f"a message received conflicting responses from the stream {self._stream}"
+        elif confirmed > last_seq:
+            problem = f"the stream {self._stream} confirmed message {confirmed} but lacks it"
+        else:
+            return
+        text = (
+            f"{problem}. If another stream with that name receives {self._subject} through a leaf "
+            "node, rename or delete that stream, or add mpq.> to the deny_exports and deny_imports "
+            "of the leaf connection"
+        )
+        # An election can cause both symptoms, so only retry in a cluster.
+        is_certain = self._has_conflict and not self._clustered
+        raise self._refusal(text) if is_certain else SinkUnavailable(text)
 
     def limit(self, batch: Sequence[Record], offered: Offset) -> Sequence[Record]:
         """Return the leading records that can be sent together.
@@ -378,8 +402,10 @@ class Publisher:
         serial = self._serial or (may_be_remembered and not self._can_recall)
         send = self._send_serially if serial else self._send_ordinary
         acks |= await self._await(send(batch, after, timeout_s, salts), timeout_s)
-        responses = list(takewhile(bool, map(acks.get, range(len(batch)))))
-        return responses[: count_accepted(responses)]
+        responses: list[Any] = list(takewhile(bool, map(acks.get, range(len(batch)))))
+        responses = responses[: count_accepted(responses)]
+        self._unverified_seq = max((each["seq"] for each in responses), default=0)
+        return responses
 
     async def _await[T](self, work: Awaitable[T], timeout_s: float) -> T:
         """Await `work`, which publishes messages and waits for the expected stream's responses.
@@ -531,23 +557,16 @@ class Publisher:
         _, exchange_id, index = message.subject.rsplit(".", 2)
         if (acks := self._groups.get(int(exchange_id))) is None:
             return
-        if ack := self._parse(message):
-            if (first := acks.setdefault(int(index), ack)) is not ack:
-                self._compare(first.get("seq", 0), ack.get("seq", 0))
-            elif acks is self._acks and len(acks) == self._wanted:
-                self._answered.set()
-
-    def _compare(self, first: int, second: int) -> None:
-        """Compare the sequence numbers in two responses to one message. A rejection has 0."""
-        if first == second:
+        if not (ack := self._parse(message)):
             return
-        text = (
-            f"a message received conflicting responses from the stream {self._stream}. If another "
-            f"stream with that name receives {self._subject} through a leaf node, rename or delete "
-            "that stream, or add mpq.> to the deny_exports and deny_imports of the leaf connection"
-        )
-        # During an election, a cluster's old and new leader can both respond, so only retry.
-        self._conflict = SinkUnavailable(text) if self._clustered else SinkRefused(text)
+        if (first := acks.setdefault(int(index), ack)) is ack:
+            if acks is self._acks and len(acks) == self._wanted:
+                self._answered.set()
+        elif self._domain and ("error" in first or "error" in ack):
+            # The confirmation has named the expected domain, so the rejection came from elsewhere.
+            acks[int(index)] = first if "error" in ack else ack
+        else:
+            self._has_conflict |= first.get("seq", 0) != ack.get("seq", 0)
 
     async def _note_batch_response(self, message: Any) -> None:
         is_current = message.subject.startswith(f"{self._inbox}.{self._exchange_id}.")

@@ -239,7 +239,7 @@ class NatsSubject(BaseSink):
         self._messages = Messages(
             self._client, self._stream, self._subject, self._source.uuid, self._options.timeout_s
         )
-        self._publisher = Publisher(self._messages, self._check_settings)
+        self._publisher = Publisher(self._messages, self._check_settings, self._refusal)
         await self._publisher.subscribe()
         await self._check_settings()
 

@@ -18,16 +18,16 @@ pytestmark = pytest.mark.extended
 
 
 class HubAndLeaf(Cluster):
-    """Two servers that each have a stream named mpq. The leaf's stream holds two messages."""
+    """Two servers that each have a stream named mpq. `limits` has each stream's `max_msgs`."""
 
-    def __init__(self, domains: tuple[str, str]) -> None:
-        self._domains = domains
+    def __init__(self, domains: tuple[str, str], limits: tuple[int, int] = (-1, 2)) -> None:
+        self._domains, self._limits = domains, limits
         super().__init__()
 
     def _start(self) -> None:
         address = f"127.0.0.1:{self._port()}"
         links = f"listen: {address}", f"remotes: [{{url: 'nats://{address}'}}]"
-        for link, domain, limit in zip(links, self._domains, (-1, 2), strict=True):
+        for link, domain, limit in zip(links, self._domains, self._limits, strict=True):
             text = f"leafnodes {{{link}}}\njetstream {{{domain and f'domain: {domain}'}}}"
             self.nodes.append(node := self._own(type("Node", (Nats,), {"settings": text})()))
             config = {"name": "mpq", "subjects": ["mpq.>"], "max_msgs": limit, "discard": "new"}
@@ -53,8 +53,11 @@ async def _count_responders(js: Any) -> int:
 
 
 @contextlib.contextmanager
-def rejections_arrive_last() -> Iterator[None]:
-    """Deliver both responses to an ordinary message together, with any rejection second."""
+def rejections_arrive_last(*, ever: bool = True) -> Iterator[None]:
+    """Deliver both responses to an ordinary message together, with any rejection second.
+
+    If `ever` is false, drop the rejection.
+    """
     from mpqueue.forward.nats.publisher import Publisher
 
     original, pending = Publisher._note_ack, dict[str, Any]()
@@ -62,7 +65,8 @@ def rejections_arrive_last() -> Iterator[None]:
     async def note_ack(publisher: Publisher, message: Any) -> None:
         if (other := pending.setdefault(message.subject, message)) is not message:
             for each in sorted((other, message), key=lambda each: b'"error"' in each.data):
-                await original(publisher, each)
+                if ever or b'"error"' not in each.data:
+                    await original(publisher, each)
 
     with mock.patch.object(Publisher, "_note_ack", note_ack):
         yield
@@ -83,3 +87,27 @@ def test_an_item_that_only_the_other_stream_stores_stays_queued(
             )
         assert ("conflicting responses" in text) == (not any(domains))
         assert (bodies(servers.leaf, q), len(q)) == ([b"1", b"2"], 1)
+
+
+def test_a_confirmation_beyond_the_end_of_the_stream_is_not_trusted(
+    open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue()
+    for servers in run_server("nats", lambda: HubAndLeaf(("", ""))):
+        q.put_many([b"1", b"2"])
+        with rejections_arrive_last(ever=False):
+            forward_once(servers.leaf.url)
+            q.put(b"3")
+            assert "but lacks it" in forward_once(servers.leaf.url, "--retry-timeout=0", code=74)
+        assert len(q) == 1
+
+
+def test_a_full_stream_in_another_domain_does_not_stop_the_forwarder(
+    open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue()
+    for servers in run_server("nats", lambda: HubAndLeaf(("hub", "edge"), (1, -1))):
+        q.put_many([b"1", b"2"])
+        with rejections_arrive_last():
+            forward_once(servers.leaf.url, "--retry-timeout=0")
+        assert bodies(servers.leaf, q) == [b"1", b"2"]
