@@ -18,14 +18,13 @@ from mpqueue._pool.capture import JobOutput
 from mpqueue._pool.deliveries import Items
 from mpqueue._pool.monitor import OutputRelay
 from mpqueue._util import linux
-from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.cli.support.output import append_to_stdout, sync_stdout_name, would_extend_partial_item
 
 _CHUNK = 1 << 20
-# A later run refuses to append lines to a file that does not end with a newline, because a write
-# may have been interrupted. However, a job's complete output can also lack the final newline. After
-# such output, this extended attribute records the file's size and modification time. If they still
-# match, the later run knows that nothing is missing.
+# If the file does not end with a newline, a write may have been interrupted, so the next run starts
+# a new line. However, a job's complete output can also lack the final newline. After such output,
+# this extended attribute records the file's size and modification time. If they still match, the
+# next run knows that nothing is missing.
 _OUTPUT_END = "user.mpqueue.output_end"
 
 # This program copies stdin to stdout. It forks, so that the supervisor need not reap it later.
@@ -52,9 +51,9 @@ class FileRelay(OutputRelay):
         self._written: list[Item[Any]] = []
         self._unwritten: list[Items] = []
         self._dirty = False
-        self._write_error: Exception | None = None
-        # Whether to refuse a file that ends with an incomplete line. Do not check that if stderr
-        # goes to the same file, because the line may be just a progress message.
+        self._write_error: OSError | None = None
+        # Whether to look for an incomplete line at the end of the file. Do not look if stderr goes
+        # to the same file, because the line may be just a progress message.
         self._check_end = not os.path.sameopenfile(descriptor, 2)
         # Remember a failed sync and keep reporting it. Linux reports a write error only once, so a
         # later sync could succeed although data was lost.
@@ -71,19 +70,40 @@ class FileRelay(OutputRelay):
             try:
                 if self._check_end:
                     self._check_end = False
-                    _refuse_partial_line(self._descriptor, outputs[0])
+                    self._end_partial_line(outputs[0])
                 append_to_stdout(_chunks(outputs))
                 if not _ends_with_newline(outputs[-1]):
                     linux.try_set_attribute(
                         self._descriptor, _OUTPUT_END, _version(self._descriptor)
                     )
-            except (OSError, UsageError) as error:
+            except OSError as error:
                 self._write_error = error
             else:
                 self._written += items
                 self._dirty = True
                 return
         self._unwritten.append(items)
+
+    def _end_partial_line(self, output: JobOutput) -> None:
+        """Start a new line if `output` consists of lines and the file's last line is incomplete.
+
+        The file's format is unknown until a job has produced output. Refusing the file at that
+        point would repeat the job in every later run. A binary file can end with any byte.
+        """
+        binary = re.search(rb"[\x00-\x08\xf8-\xff]", output.read(0, _CHUNK))
+        if (
+            not binary
+            and _ends_with_newline(output)
+            and would_extend_partial_item("lines")
+            and linux.attribute(self._descriptor, _OUTPUT_END) != _version(self._descriptor)
+        ):
+            size = os.fstat(self._descriptor).st_size
+            append_to_stdout([b"\n"])
+            self._report(
+                "warning: the file on stdout ended with an incomplete line, so a newline was added "
+                f"after byte {size}. If an earlier run was killed, remove that line; its item "
+                "stayed queued"
+            )
 
     def take(self, signaled: bool) -> Items:
         items, self._written = self._written, []
@@ -140,26 +160,6 @@ def _ends_with_newline(output: JobOutput) -> bool:
 def _version(descriptor: int) -> bytes:
     status = os.fstat(descriptor)
     return b"%d %d" % (status.st_size, status.st_mtime_ns)
-
-
-def _refuse_partial_line(descriptor: int, output: JobOutput) -> None:
-    """Raise UsageError if `output` consists of lines and the file's last line may be truncated.
-
-    The file's format is unknown, so it is inferred from `output`. A binary file is not checked,
-    because it can end with any byte.
-    """
-    binary = re.search(rb"[\x00-\x08\xf8-\xff]", output.read(0, _CHUNK))
-    if (
-        not binary
-        and _ends_with_newline(output)
-        and would_extend_partial_item("lines")
-        and linux.attribute(descriptor, _OUTPUT_END) != _version(descriptor)
-    ):
-        raise UsageError(
-            "the file on stdout ends with an incomplete line, so nothing was appended. If an "
-            "earlier run was killed, the item that it was writing is still queued. Remove or "
-            "complete that line, or write to another file"
-        )
 
 
 def _chunks(outputs: Sequence[JobOutput]) -> Iterator[bytes]:

@@ -64,15 +64,17 @@ def test_sys_exit_fails_with_a_remedy() -> None:
 
 
 @pytest.mark.parametrize("command", [f"{EXEC} -- cat", WORK], ids=["exec", "work"])
-def test_only_lines_are_refused_after_a_partial_line(command: str) -> None:
-    Path("jobs.py").write_text("run = print")
+def test_lines_are_not_joined_to_a_partial_line(command: str) -> None:
+    Path("jobs.py").write_text("def run(value): print(value.decode())")
     _fill(b"1")
-    assert "incomplete line" in _shell(f"printf part >out; {command} >>out")
-    _shell(f"{EXEC} --raw -- cat >>out")
-    assert Path("out").read_text() == "part1"
+    assert "newline was added after byte 4" in _shell(f"printf part >out; {command} >>out")
+    assert (Path("out").read_text(), _counts()) == ("part\n1\n", (0, 0))
+    _fill(b"2")
+    _shell(f"printf part >out; {EXEC} --raw -- cat >>out")
+    assert Path("out").read_text() == "part2"
 
 
-def test_a_complete_output_without_a_newline_does_not_block_the_next_run() -> None:
+def test_a_complete_output_without_a_newline_is_continued_by_the_next_run() -> None:
     Path("out").touch()
     try:
         os.setxattr("out", "user.test", b"")
@@ -82,9 +84,9 @@ def test_a_complete_output_without_a_newline_does_not_block_the_next_run() -> No
         _fill(body)
         _shell(f"{EXEC} --raw -- cat >>out")
     assert Path("out").read_text() == "onetwo\nthree"
-    _fill(b"five\n")
-    assert "incomplete line" in _shell(f"printf fo >>out; {EXEC} --raw -- cat >>out")
-    assert "incomplete line" in _shell(f"printf %12s x >out; {EXEC} --raw -- cat >>out")
+    for command in "printf %12s x >out", "printf fo >>out":
+        _fill(b"five\n")
+        assert "incomplete line" in _shell(f"{command}; {EXEC} --raw -- cat >>out")
 
 
 def test_a_job_is_warned_of_a_truncated_line() -> None:
