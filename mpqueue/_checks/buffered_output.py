@@ -35,6 +35,9 @@ from mpqueue._util import descriptors, linux, readiness
 _METHODS = frozenset({"write", "writelines", "writerow", "writerows"})
 # The calls whose first argument is a file, as in csv.writer(file) and pandas' frame.to_csv(file).
 _FILE_FIRST = frozenset({"writer", "DictWriter", "to_csv", "to_json"})
+# The calls whose second argument is a file, as in json.dump(value, file), and its keywords.
+_FILE_SECOND = frozenset({"dump", "safe_dump", "pprint", "pp", "copyfileobj"})
+_FILE_KEYWORDS = "fp", "file", "stream", "fdst"
 # The wrappers of a file, as (module, class, attribute with the wrapped object).
 _WRAPPERS = (
     ("csv", "DictWriter", "writer"),
@@ -70,8 +73,10 @@ def output_of(call: ast.Call) -> ast.AST | None:
     target = None
     if name in _METHODS:
         target = getattr(call.func, "value", None)
-    elif name == "dump":  # As in json.dump(value, file).
-        target = call.args[1] if len(call.args) > 1 else options.get("fp", options.get("file"))
+    elif name in _FILE_SECOND:
+        named = [options[each] for each in _FILE_KEYWORDS if each in options]
+        default = [ast.Name(STDOUT)] if name in ("pprint", "pp") else []
+        target = next(iter(call.args[1:] + named + default), None)
     elif name in _FILE_FIRST and call.args:
         target = call.args[0]
     elif name == "print" and isinstance(call.func, ast.Name):

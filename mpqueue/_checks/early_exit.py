@@ -7,9 +7,13 @@
             handle(item.value)
 
 `break` and `return` end a block normally, so this loop would ack an item that it never processed.
+
+`continue`, and `return` in a function that handles one item, usually skip the item on purpose. They
+count as early exits only if a shutdown flag controls them.
 """
 
 import ast
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from types import CodeType, FrameType
@@ -25,6 +29,20 @@ _SCOPES = ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Lambda
 _LEAVES_LOOP = (
     "can leave its loop at line {} before it has used its item, which would ack that item. Nothing "
     "was acked. Call item.release() before leaving the loop, or test the condition after the block"
+)
+_SKIPS_AT_SHUTDOWN = (
+    "skips its item at line {} during a shutdown, which would ack that item without processing it. "
+    "Nothing was acked. Call item.release() before that line"
+)
+_SHUTDOWN_TEST = re.compile(
+    r"""
+      (\w+\.)* _?
+      (stop(ping|ped|_event|_flag|_requested)? | should_stop | shutdown(_event|_flag|_requested)?
+       | shutting_down)
+      (\.is_set\(\))?
+    | not\ (self\._?)?running
+    """,
+    re.IGNORECASE | re.VERBOSE,
 )
 _ONLY_RETURNS = (
     "only returns its item, which would be acked before the caller has processed it. Nothing was "
@@ -50,13 +68,19 @@ def early_exits(code: CodeType) -> dict[int, str]:
     if source.count_managers(code):
         with suppress(*source.UNREADABLE):
             for block, loop in _blocks_in(tree := source.definition(code), None):
-                problem = _ONLY_RETURNS if _only_returns(block) else ""
-                if loop and (line := _early_exit(block, loop, tree)):
-                    problem = _LEAVES_LOOP.format(line)
-                if problem:
+                if problem := _problem(block, loop, tree):
                     entries = (entry.context_expr.lineno for entry in block.items)
                     found |= dict.fromkeys((block.lineno, *entries), problem)
     return found
+
+
+def _problem(block: ast.With, loop: _Loop | None, tree: ast.AST) -> str:
+    """Describe an early exit from `block`, or return "". `tree` is its function or module."""
+    if loop and (line := _first_before_use(list(_exits(block)), block, loop, tree)):
+        return _LEAVES_LOOP.format(line)
+    if line := _first_before_use(list(_shutdown_skips(block)), block, loop or tree, tree):
+        return _SKIPS_AT_SHUTDOWN.format(line)
+    return _ONLY_RETURNS if _only_returns(block) else ""
 
 
 def _blocks_in(node: ast.AST, loop: _Loop | None) -> Iterator[tuple[ast.With, _Loop | None]]:
@@ -80,16 +104,17 @@ def _only_returns(block: ast.With) -> bool:
     return False
 
 
-def _early_exit(block: ast.With, loop: _Loop, tree: ast.AST) -> int:
-    """Return the line of an exit from `loop` that precedes the block's use of its item, or 0.
+def _first_before_use(exits: list[ast.stmt], block: ast.With, scope: ast.AST, tree: ast.AST) -> int:
+    """Return the line of the first of `exits` if it precedes the block's use of its item, or 0.
 
-    `tree` is the function or module that contains `loop`.
+    `scope` is the loop or function that receives the item. `tree` is the enclosing function or
+    module.
     """
-    if not (exits := list(_exits(block))):
+    if not exits:
         return 0
     first = min(exits, key=_start)
     end = first.end_lineno or 0, first.end_col_offset or 0
-    names = _item_names(block, loop)
+    names = _item_names(block, scope)
     closures = (x for x in ast.walk(tree) if isinstance(x, _SCOPES) and x is not tree)
     if any(names & _free_names(each) for each in closures):
         return 0
@@ -101,20 +126,22 @@ def _early_exit(block: ast.With, loop: _Loop, tree: ast.AST) -> int:
     # If the exit is in an `else` clause, the body of its `if` statement has not run.
     branches = (x for x in ast.walk(block) if isinstance(x, ast.If) and first in x.orelse)
     skipped = {node for branch in branches for each in branch.body for node in ast.walk(each)}
-    uses = list(_uses(loop, names))
+    uses = list(_uses(scope, names))
     if any(_start(name) < end and name not in skipped for name, _ in uses):
         return 0
     inside = set(ast.walk(block))
     return first.lineno if any(name in inside and is_work for name, is_work in uses) else 0
 
 
-def _item_names(block: ast.With, loop: _Loop) -> set[str]:
-    """Return the variables that may be the block's item, and that `loop` assigns."""
+def _item_names(block: ast.With, scope: ast.AST) -> set[str]:
+    """Return the variables that may be the block's item. If `scope` is a loop, it assigns them."""
     entered: list[str] = []
     for entry in block.items:
         called = getattr(getattr(entry.context_expr, "func", None), "attr", "")
         if isinstance(entry.context_expr, ast.Name) or called.startswith("reserve"):
             entered += map(source.dotted_name, (entry.context_expr, entry.optional_vars))
+    if not isinstance(loop := scope, _LOOPS):
+        return set(entered)
     # In `for item, value in pairs:`, the other variable may have been derived from the item.
     is_counted = source.dotted_name(getattr(getattr(loop, "iter", 0), "func", None)) == "enumerate"
     return {
@@ -147,6 +174,15 @@ def _exits(node: ast.AST, in_inner_loop: bool = False) -> Iterator[ast.stmt]:
     elif not isinstance(node, _SCOPES):
         for child in ast.iter_child_nodes(node):
             yield from _exits(child, in_inner_loop or isinstance(node, _LOOPS))
+
+
+def _shutdown_skips(block: ast.With) -> Iterator[ast.stmt]:
+    """Yield the `return` or `continue` of each statement such as `if stopping: return`."""
+    for statement in block.body:
+        match statement:
+            case ast.If(test, [*_, ast.Return() | ast.Continue() as last]):
+                if _SHUTDOWN_TEST.fullmatch(ast.unparse(test)):
+                    yield last
 
 
 def _free_names(scope: ast.AST) -> set[str]:

@@ -27,7 +27,8 @@ _UNFINISHED_ADVICE = (
 _INTERRUPTED_ADVICE = (
     "task_done() does not ack during sys.exit(), Ctrl-C or a cancellation, because the work may be "
     "unfinished. Stop at a sentinel with break or return, and join worker threads before exiting. "
-    "If you finish the work after Ctrl-C, call task_done() after the `except` clause"
+    "If you finish the work after Ctrl-C, call task_done() after the whole `try` statement, and "
+    "not in its `except` or `finally` clause"
 )
 
 

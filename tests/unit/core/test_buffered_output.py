@@ -461,6 +461,21 @@ def test_the_file_of_a_data_frame_is_flushed(tmp_path: Path) -> None:
     assert written == "1"
 
 
+@pytest.mark.parametrize(
+    "statement",
+    ["pprint.pp(1)", "pprint.pprint(1, stream=out)", "shutil.copyfileobj(io.StringIO('1'), out)"],
+)
+def test_the_output_of_a_library_function_is_flushed(statement: str, tmp_path: Path) -> None:
+    (script := tmp_path / "program.py").write_text(
+        f"import io, pprint, shutil\ndef work(item, out):\n with item: {statement}"
+    )
+    with mpqueue.Queue(tmp_path / "q") as q, q.consumer() as c, open(tmp_path / "out", "w") as out:
+        q.put(b"item")
+        with contextlib.redirect_stdout(out if "out" not in statement else sys.stdout):
+            runpy.run_path(str(script))["work"](c.reserve(), out)
+        assert (tmp_path / "out").read_text().strip() == "1"
+
+
 DELETING = """
 import contextlib, os, sys, mpqueue
 os.dup2(os.open("out", os.O_WRONLY | os.O_CREAT), 1)

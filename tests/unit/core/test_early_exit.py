@@ -14,7 +14,11 @@ from mpqueue.stores import MemoryStore, StoreQueue
 
 FOR = "for item in c.drain():\n with item:\n  "
 # In each program, `work(item)` processes an item, and `stop()` is true once two are processed.
+HANDLER = "def handle(item, {flag}):\n with item:\n  {body}\nfor x in c.drain(): handle(x, stop())"
 REFUSED = [
+    HANDLER.format(flag="stopping", body="if stopping: return\n  work(item.value)"),
+    HANDLER.format(flag="running", body="if not running: print(); return 0\n  work(item)"),
+    FOR + "if c.stop_event.is_set(): continue\n  work(item.value)",
     "def fetch():\n with c.reserve() as item: return item.value\nwork(fetch())",
     FOR + "if not stop(): work(item.value)\n  else: break",
     FOR + "if stop(): break\n  else: work(item.value)",
@@ -32,6 +36,9 @@ REFUSED = [
     "  if stop(): break\n  work(item)",
 ]
 ALLOWED = [
+    HANDLER.format(flag="stopping", body="if stopping: item.release(); return\n  work(item)"),
+    "def handle(item, dry_run):\n with item:\n  if dry_run: return\n  work(item)\n"
+    "for _ in range(2): handle(c.reserve(), False)",
     FOR + "work('tick')\n  if stop(): break\n  print(item.seq, item.id)",
     FOR + "while True:\n   if stop(): return\n   work(item)\n   break\n if stop(): break",
     "def run(): work(item)\n" + FOR + "run()\n  if stop(): break\n  print(item.value)",
