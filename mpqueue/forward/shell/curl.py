@@ -10,9 +10,9 @@ import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import dropwhile, pairwise
-from os.path import normpath
 
-from mpqueue.forward.shell.simulation import ASSIGNED, ignored_conditions, may_send, programs
+from mpqueue.forward.shell.response import predict_tests
+from mpqueue.forward.shell.simulation import detects_failure, ignored_conditions, may_send, programs
 from mpqueue.forward.shell.syntax import Node
 
 # Matches the word `curl` anywhere in a command, because a wrapper such as `sudo` may precede it.
@@ -20,10 +20,6 @@ _CURL = re.compile(r'(?:^|[ /])"?curl"? ')
 _OTHER_PROTOCOL = re.compile(r"(?!https?:|socks)\w+://")  # A SOCKS URL names a proxy.
 # Matches data from stdin, a file or a command, as in `-d @-`, `-F file=@batch` or `-d "$(cat)"`.
 _READ_DATA = re.compile(r"^[\w-]*@|^[^=]+=[@<]|@-$|\$\((?!date|hostname)|\$\{?[@*1-9]")
-_RESPONSE_TEST = re.compile(
-    rf"\[|{ASSIGNED}(?:\S*/)?(?:test|cmp|[ef]?grep|jq\b.* (?:-[a-z]*e\w*|--exit-status))\b"
-)
-_EXITS = re.compile(r"(?:exit|return|false)\b")
 # Matches the option letters in a word such as `-fsSL`. The letters in the brackets take a value
 # (see `curl --help all`), so the match ends at the first of them. In `-sXPOST`, it finds s and X.
 _SHORT_OPTIONS = re.compile(r"-([^-ACDEFHKPQTUXYbcdemortuwxyz]*.?)")
@@ -113,39 +109,15 @@ def _uses_script_variable(script: Node, word: str) -> bool:
     return any(re.search(setter.format(name), sources, re.MULTILINE) for name in names)
 
 
-def _is_test(node: Node) -> bool:
-    return node.kind == "case" or (not node.kind and bool(_RESPONSE_TEST.match(node.text)))
-
-
-def _decisive_tests(node: Node) -> set[Node]:
-    """Return the tests in `node`, such as grep, whose result can make the script fail.
-
-    A bare `! grep ERROR` does not count, because an empty response passes it. Neither does a grep
-    in the middle of a pipeline, which is only a filter.
-    """
-    if _is_test(node):
-        return {node}
-    parts = {"!": [], "|": node.parts[-1:], "while": node.parts[1:]}.get(node.kind, node.parts)
-    if node.kind in ("if", "||"):
-        falls_back_to_test = node.kind == "||" and _decisive_tests(node.parts[1])
-        if falls_back_to_test or any(_EXITS.match(each.text) for each in node.walk()):
-            return set(filter(_is_test, node.walk()))
-        parts = node.parts[1:]
-    return {test for part in parts for test in _decisive_tests(part)}
-
-
 def _tests_response(script: Node, curl: Node, words: list[str]) -> bool:
-    """Return whether the script checks the output of `curl` with one of its `_decisive_tests()`."""
-    tests = _decisive_tests(script)
-    pipelines = {x for x in script.walk() if x.kind == "|" and tests & _within(x.parts[1:])}
-    captures = {x for x in script.walk() if x.kind == "$(" and tests}
-    if curl in _within(each.parts[0] for each in pipelines | captures):
-        return True
-    files = {value for name, value in _options(words) if name == "output"}
-    files.update(re.findall(r"""\s> *["']?([^\s"'&>]+)""", curl.source))
-    sources = " ".join(each.source for each in _within(tests | pipelines) - {curl})
-    tested = set(map(normpath, re.findall(r"""[^\s"'<()]+""", sources)))
-    return not tested.isdisjoint(map(normpath, files - {"/dev/null", "-"}))
+    """Return whether the script tests the response to `curl`, and fails after a rejection."""
+    writers = (each.parts[0] for each in script.walk() if each.kind in ("|", "$("))
+    others = _within(each for each in writers if curl in each.walk()) - set(curl.walk())
+    # One test cannot check the combined output of several requests.
+    if _has_several_urls(words) or any(_CURL.search(each.text) for each in others):
+        return False
+    files = (value for name, value in _options(words) if name == "output")
+    return detects_failure(script, curl, predict_tests(script, curl, files))
 
 
 def _has_several_urls(words: list[str]) -> bool:

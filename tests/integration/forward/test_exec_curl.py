@@ -13,6 +13,26 @@ from mpqueue.forward.shell.checks import find_problem
 
 REMEDY = "--fail --location --max-redirs 0"
 STATUS = "-o /dev/null -w %{http_code}"
+TESTS = [  # Ways to test the HTTP status in the variable `code`.
+    "case $code in 2*) echo ok;; *) echo failed;; esac",
+    "case $HOME in /*) ;; *) exit 1;; esac; [ $code != 1 ]",
+    "if [ $code != 200 ]; then echo failed; exit; fi",
+    "if [ $code -ne 200 ]; then echo failed; exit 1; fi",
+    "if [ $code -ge 300 ]; then exit 1; fi",
+    "if [ $code -ge 400 ]; then exit 1; fi",
+    "if echo $code | grep -q ^5; then exit 1; fi",
+    "[ $code = 200 ] && echo ok; echo done",
+    "[ $code = 200 ] || exit 0",
+    "[ $code = 200 -o $code = 201 ]",
+    "[ $code -ge 200 ] && [ $code -le 299 ]",
+    "[ $code -ge 200 -a $code -lt 400 ]",
+    "[ $((code / 100)) -eq 2 ]",
+    '[ -n "$PATH" ]; echo $code',
+    "echo $code | grep -qv ^5",
+    "check() { [ $1 = 200 ]; }; check $code",
+    "class=$(echo $code | cut -c1); test $class = 2",
+    "failed=0; [ $code = 200 ] || failed=1; exit $failed",
+]
 
 
 class Endpoint(BaseHTTPRequestHandler):
@@ -94,6 +114,10 @@ def address(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         f"curl {STATUS} -d @- URL >reply; grep -q ^2 reply",
         f"curl {STATUS} -d @- URL | /bin/grep -q ^2",
         f"case $(curl {STATUS} -d @- URL) in 2*) ;; *) exit 1;; esac",
+        f'[ "$(curl {STATUS} -d @- URL)" = 200 ]',
+        f"curl {STATUS} -d @- URL | {{ read -r code || true; [ $code = 200 ]; }}",
+        f"xargs -I@@ bash -o pipefail -c 'curl {STATUS} -d @@ URL | grep -q ^2'",
+        *(f"code=$(curl {STATUS} -d @- URL); {test}" for test in TESTS),
     ],
 )
 def test_a_command_is_refused_exactly_if_curl_can_lose_the_batch(
@@ -123,6 +147,12 @@ def test_a_command_is_refused_exactly_if_curl_can_lose_the_batch(
         ("gzip >batch; curl --data-urlencode items@batch URL", REMEDY),
         ('jq -R . | while read; do curl -d "$REPLY" URL; done', REMEDY),
         ('body="items: $(sed s/a/a/)"; curl -d "$body" URL', REMEDY),
+        # One successful request would satisfy each of these tests.
+        (f'while read -r l; do curl {STATUS} -d "$l" URL; done | grep -q ^2', REMEDY),
+        (f'while read -r l; do c=$(curl {STATUS} -d "$l" URL); done; [ $c = 200 ]', REMEDY),
+        (f"xargs -I@@ curl {STATUS} -d @@ URL | grep -q ^2", REMEDY),
+        (f"curl {STATUS} -d @- http://a http://b | grep -q ^2", REMEDY),
+        (f"cat >f; {{ curl {STATUS} -d @f A; curl {STATUS} -d @f B; }} | grep -q ^2", REMEDY),
         ("curl -fL --post301 --post302 -d @- URL", REMEDY),  # It could reach a login page.
         (f"curl {REMEDY} --retry 3 -T - URL", "Remove '--retry'"),
     ],
@@ -140,6 +170,9 @@ def test_other_unsafe_commands_are_refused(command: str, remedy: str) -> None:
         'send; { curl -d "$HOSTNAME" https://example.net/log || true; }',
         f"curl {REMEDY} --retry 3 --data-binary @- URL",
         "curl -d @- URL | jq -er .ok",
+        f'while read -r l; do curl {STATUS} -d "$l" URL | grep -q ^2; done',
+        f"c=$(curl {STATUS} -d @- URL); [[ $c == 2* ]]",
+        'r=$(curl -d @- URL); errors=$(echo "$r" | jq .errors); [ "$errors" = false ]',
         "send --via curl",
         "curl -T - ftp://example.net/batch",
         "set +e; curl -d @- https://example.net >reply && grep -q stored reply",
