@@ -22,7 +22,7 @@ from mpqueue._model.offset import Offset
 from mpqueue._sinks.files.checkpoint import source_uuid
 from mpqueue._sinks.files.deletion import DeletionWatch
 from mpqueue._sinks.files.line_audit import Audit, FileVanished, Runs, checksum
-from mpqueue._sinks.files.line_files import is_deleted, newest_position, read
+from mpqueue._sinks.files.line_files import has_corrupt_successor, is_deleted, newest_position, read
 from mpqueue._sinks.files.rotated_copies import COPY_WINDOW_S
 from mpqueue._sinks.files.rotating_file import RotatingFile
 from mpqueue._util import linux
@@ -215,6 +215,8 @@ class LinesFile(BaseSink):
             problem = "was emptied, replaced or deleted without being renamed first"
             if gap:
                 problem = "lacks lines at its start or in its middle"
+            elif has_corrupt_successor(self._path):
+                problem = "was emptied or rotated, and its newest compressed copy is corrupt"
             # When the operator passes --acked, it will also apply to the missing items that
             # _verify() finds, so include those items in this message.
             total = extent and f"In total, {extent}. "

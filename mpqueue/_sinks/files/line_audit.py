@@ -205,7 +205,8 @@ class Audit:
 
     def _names(self, fd: int | None) -> Iterable[str]:
         yield self._path
-        if fd is not None and not line_files.is_deleted(fd):
+        # A file that was renamed and then deleted shows which items its reader has received.
+        if fd is not None and not line_files.may_be_deleted_from(self._path, fd):
             current = stat_first(self._path)
             if not (current and os.path.samestat(current, os.fstat(fd))):
                 yield descriptor_link(fd)

@@ -208,11 +208,10 @@ def was_emptied(path: str, file: Descriptor | None, checkpoint_file: Descriptor)
 
     Call this only if no copy of the file was found.
     """
-    if file is not None and not file.closed:
-        # The file was emptied if it is still at `path`, or if it was renamed and is blank. If it is
-        # under another name and has data, draw no conclusion: the file was found by its inode
-        # number, which an unrelated file may have reused.
-        blank = os.pread(file.fileno(), 2, 0) in line_files.BLANK
-        if is_current(path, file) or (blank and not line_files.is_deleted(file.fileno())):
-            return True
+    # The file was emptied if it is still at `path` or is blank, even if a reader has since deleted
+    # it. If it is under another name and has data, draw no conclusion: the file was found by its
+    # inode number, which an unrelated file may have reused.
+    is_blank = file and not file.closed and os.pread(file.fileno(), 2, 0) in line_files.BLANK
+    if is_blank or is_current(path, file):
+        return True
     return line_files.has_empty_successor(path, os.fstat(checkpoint_file.fileno()).st_mtime_ns)

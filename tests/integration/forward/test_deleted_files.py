@@ -113,6 +113,32 @@ def test_a_waiting_logd_cannot_take_over_before_a_deletion_is_recorded(out: Outp
 
 
 @pytest.mark.parametrize("moment", ["write", "last_offset", "close"])
+@pytest.mark.parametrize(
+    "edit", [": >o/F", "sed 1d o/F >t; cat t >o/F", "sed 2d o/F >t; cat t >o/F"]
+)
+def test_a_reader_that_deletes_a_file_does_not_hide_its_lost_lines(
+    out: Output, edit: str, moment: str
+) -> None:
+    def take(sink: LinesFile, *arguments: Any) -> Any:
+        if sink._file and not done:
+            done.append(True)
+            out.shell(f"{edit}; mv o/F taken; rm taken")
+        return method(sink, *arguments)
+
+    out.send("012")
+    done, method = list[bool](), getattr(LinesFile, moment)
+    with mock.patch.object(LinesFile, moment, take):
+        out.send("3", code=0 if moment == "close" else 7)
+    assert "--acked resend" in out.send(code=7)
+
+
+def test_a_corrupt_copy_is_named_as_the_cause(out: Output) -> None:
+    out.send("01")
+    out.shell("gzip o/F; truncate -s 40 o/F.gz")
+    assert "compressed copy is corrupt" in out.send(code=7)
+
+
+@pytest.mark.parametrize("moment", ["write", "last_offset", "close"])
 def test_a_file_that_is_deleted_on_nfs_counts_as_lost(out: Output, moment: str) -> None:
     out.send("01")
     with before(LinesFile, moment, lambda: out.shell(f"mv o/F {NFS_NAME}")):
