@@ -34,13 +34,13 @@ _SKIPS_AT_SHUTDOWN = (
     "skips its item at line {} during a shutdown, which would ack that item without processing it. "
     "Nothing was acked. Call item.release() before that line"
 )
+# An attribute of another object, such as `account.stopped`, may describe the data instead.
 _SHUTDOWN_TEST = re.compile(
     r"""
-      (\w+\.)* _?
-      (stop(ping|ped|_event|_flag|_requested)? | should_stop | shutdown(_event|_flag|_requested)?
-       | shutting_down)
-      (\.is_set\(\))?
-    | not\ (self\._?)?running
+      (self\.|(\w+\.)+(?=\w+\.is_set))? _? (is_|should_)?
+      (stop|stopping|stopped|exit|exiting|shutdown|shutting_down) (_event|_flag|_requested)?
+      (\.is_set)? (\(\))?
+    | not\ (self\.)? _? (is_|keep_)? running (\.is_set\(\))?
     """,
     re.IGNORECASE | re.VERBOSE,
 )
@@ -176,10 +176,12 @@ def _exits(node: ast.AST, in_inner_loop: bool = False) -> Iterator[ast.stmt]:
             yield from _exits(child, in_inner_loop or isinstance(node, _LOOPS))
 
 
-def _shutdown_skips(block: ast.With) -> Iterator[ast.stmt]:
+def _shutdown_skips(block: ast.With | ast.Try) -> Iterator[ast.stmt]:
     """Yield the `return` or `continue` of each statement such as `if stopping: return`."""
     for statement in block.body:
         match statement:
+            case ast.With() | ast.Try():
+                yield from _shutdown_skips(statement)
             case ast.If(test, [*_, ast.Return() | ast.Continue() as last]):
                 if _SHUTDOWN_TEST.fullmatch(ast.unparse(test)):
                     yield last

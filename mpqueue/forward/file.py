@@ -212,7 +212,7 @@ class LinesFile(BaseSink):
     def _must_resend(self, gap: bool) -> bool:
         choice, extent = self._ask()
         if choice is None:
-            problem = "was emptied, replaced or deleted without being renamed first"
+            problem = "was emptied or replaced, or was deleted without being renamed first"
             if gap:
                 problem = "lacks lines at its start or in its middle"
             elif has_corrupt_successor(self._path):

@@ -211,7 +211,12 @@ def was_emptied(path: str, file: Descriptor | None, checkpoint_file: Descriptor)
     # The file was emptied if it is still at `path` or is blank, even if a reader has since deleted
     # it. If it is under another name and has data, draw no conclusion: the file was found by its
     # inode number, which an unrelated file may have reused.
-    is_blank = file and not file.closed and os.pread(file.fileno(), 2, 0) in line_files.BLANK
-    if is_blank or is_current(path, file):
+    if is_current(path, file) or (file and not file.closed and _has_lost_all_lines(file.fileno())):
         return True
     return line_files.has_empty_successor(path, os.fstat(checkpoint_file.fileno()).st_mtime_ns)
+
+
+def _has_lost_all_lines(fd: int) -> bool:
+    # A reader may delete the file with `shred -u`, which truncates it and renames it to "0" first.
+    is_shredded = descriptor_path(fd).endswith("/0 (deleted)")
+    return not is_shredded and os.pread(fd, 2, 0) in line_files.BLANK

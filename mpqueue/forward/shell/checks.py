@@ -90,7 +90,9 @@ _HTTP_STATUS = (
     "could be lost. Add '--fail --location --max-redirs 0' to each curl command that sends data, "
     "and also '--fail-early' if it has several URLs. Write these options in the command itself, "
     "not in a variable. With '--digest' or '--anyauth', omit '--location' and test the status "
-    "of each request instead, as in: curl -o /dev/null -w '%{http_code}' ... | grep -q ^2"
+    "of each request instead, as in: curl -o /dev/null -w '%{http_code}' ... | grep -q ^2. If the "
+    "command already tests the response, the forwarder could not verify that test; use one of "
+    "these forms, or start the command with 'set +e;' to turn the check off"
 )
 
 

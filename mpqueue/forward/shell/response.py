@@ -13,12 +13,12 @@ from mpqueue.forward.shell.simulation import ASSIGNED, Outcomes
 from mpqueue.forward.shell.syntax import Node
 
 _FALSE, _TRUE, _EITHER = frozenset([False]), frozenset([True]), frozenset([False, True])
-_MATCHER = re.compile(
-    rf"{ASSIGNED}(?:\S*/)?(?:cmp|[ef]?grep|jq\b.* (?:-[a-z]*e\w*|--exit-status))\b"
-)
+# `jq -e` is not listed, because jq 1.6 succeeds if its input is empty.
+_MATCHER = re.compile(rf"{ASSIGNED}(?:\S*/)?(?:cmp|[ef]?grep)\b")
+_ASSIGNS = re.compile(r"(?:(?:declare|export|local|readonly|typeset)(?: -\w+)* )?\w+=")
 _INVERTS = re.compile(r"grep\b.* (?:-[a-zA-Z]*v|--invert-match)")
-_BRACKETS = re.compile(r"(?:\[\[?|test) (.*?)(?: \]\]?)?")
-_COMPARISON = re.compile(r"""(?!! ).+ (==?|=~|!=|-eq|-ne|-[lg][te]) "?(.+?)"?""")
+_BRACKETS = re.compile(r"(?:\[\[?|test) (.*?)(?: \]\]?)?(?: 2>\S+)?")
+_COMPARISON = re.compile(r""".+ (==?|=~|!=|-eq|-ne|-[lg][te]) "?(.+?)"?""")
 _REPEATS = re.compile(r"\b(?:xargs|parallel) | -exec(?:dir)? ")
 _REDIRECTION = re.compile(r"""\s> *["']?([^\s"'&>]+)""")
 
@@ -65,10 +65,10 @@ def _readers(script: Node, request: Node, files: set[str]) -> set[Node]:
 def _assigned_by(node: Node) -> Iterator[str]:
     if node.kind == "call":
         yield "1"
-    elif node.only_assigns:
-        yield from re.findall(r"(?:^| )(\w+)=", node.text)
     elif read := re.match(rf"{ASSIGNED}read\b(.*)", node.text):
         yield from re.findall(r" (\w+)", read[1])
+    elif _ASSIGNS.match(node.text):
+        yield from re.findall(r"(?:^| )(\w+)=", node.text)
 
 
 def _predict(node: Node, readers: set[Node]) -> frozenset[bool]:
@@ -78,7 +78,7 @@ def _predict(node: Node, readers: set[Node]) -> frozenset[bool]:
     if _MATCHER.match(node.text):
         return _EITHER if _INVERTS.search(node.text) else _FALSE
     if expression := _BRACKETS.fullmatch(node.text):
-        return _evaluate(expression[1])
+        return _EITHER if " ''" in node.source else _evaluate(expression[1])
     return frozenset()
 
 
@@ -86,11 +86,13 @@ def _evaluate(expression: str) -> frozenset[bool]:
     for operator, combine in (r" (?:-o|\|\|) ", any), (" (?:-a|&&) ", all):
         if len(operands := re.split(operator, expression)) > 1:
             return frozenset(map(combine, product(*map(_evaluate, operands))))
+    if expression.startswith("! "):
+        return frozenset(not result for result in _evaluate(expression[2:]))
     # A comparison with 0 or "" tests for the absence of an error, which an empty response passes.
     if not (comparison := _COMPARISON.fullmatch(expression)) or comparison[2] in ("0", '"'):
         return _EITHER
     operator, value = comparison.groups()
     if operator.startswith(("-l", "-g")):
-        is_below_300 = value.isdecimal() and int(value) + (operator in ("-le", "-gt")) <= 300
-        return (_FALSE if operator[1] == "l" else _TRUE) if is_below_300 else _EITHER
+        limit = int(value) + (operator in ("-le", "-gt")) if value.isdecimal() else 0
+        return (_FALSE if operator[1] == "l" else _TRUE) if 200 <= limit <= 300 else _EITHER
     return _TRUE if operator in ("!=", "-ne") else _FALSE

@@ -132,6 +132,12 @@ def test_a_reader_that_deletes_a_file_does_not_hide_its_lost_lines(
     assert "--acked resend" in out.send(code=7)
 
 
+def test_a_reader_may_shred_a_renamed_file(out: Output) -> None:
+    out.send("01")
+    with before(LinesFile, "write", lambda: out.shell("mv o/F taken; shred -u taken")):
+        assert "1 sent, 0 skipped, 0 resent, 0 lost" in out.send("2")
+
+
 def test_a_corrupt_copy_is_named_as_the_cause(out: Output) -> None:
     out.send("01")
     out.shell("gzip o/F; truncate -s 40 o/F.gz")

@@ -18,6 +18,7 @@ HANDLER = "def handle(item, {flag}):\n with item:\n  {body}\nfor x in c.drain():
 REFUSED = [
     HANDLER.format(flag="stopping", body="if stopping: return\n  work(item.value)"),
     HANDLER.format(flag="running", body="if not running: print(); return 0\n  work(item)"),
+    FOR + "try:\n   if should_exit: continue\n   work(item)\n  except OSError: pass",
     FOR + "if c.stop_event.is_set(): continue\n  work(item.value)",
     "def fetch():\n with c.reserve() as item: return item.value\nwork(fetch())",
     FOR + "if not stop(): work(item.value)\n  else: break",
@@ -36,6 +37,9 @@ REFUSED = [
     "  if stop(): break\n  work(item)",
 ]
 ALLOWED = [
+    "work = type('', (), {'stopped': 0, 'run': work})\n"
+    + FOR
+    + "if work.stopped: continue\n  work.run(item)\n if stop(): break",
     HANDLER.format(flag="stopping", body="if stopping: item.release(); return\n  work(item)"),
     "def handle(item, dry_run):\n with item:\n  if dry_run: return\n  work(item)\n"
     "for _ in range(2): handle(c.reserve(), False)",
