@@ -1,6 +1,6 @@
 """Regenerate the results table in docs/reliability.md from the log of a complete CI run.
 
-Usage: .ci/run >LOG 2>&1 && python tests/support/results.py LOG
+Usage: MPQ_FULL=1 .ci/run >LOG 2>&1 && python tests/support/results.py LOG
 
 Run it in the checkout that produced the log, because the table names that checkout's core.
 """
