@@ -57,7 +57,7 @@ def pytest_pycollect_makeitem() -> Generator[None, object, object]:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """If MPQ_SAMPLE is 0 to 5, run that sixth of the cases of each test with four or more."""
+    """If MPQ_SAMPLE is 0, 1 or 2, run that third of the cases of each test with four or more."""
     if not SAMPLE:
         return
     tests = defaultdict[str, list[pytest.Item]](list)
@@ -67,7 +67,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for name, cases in tests.items():
         if len(cases) > 3:
             random.Random(name).shuffle(cases)
-            omitted.update(set(cases) - set(cases[int(SAMPLE) % len(cases) :: 6]))
+            omitted.update(set(cases) - set(cases[int(SAMPLE) :: 3]))
     config.hook.pytest_deselected(items=list(omitted))
     items[:] = [item for item in items if item not in omitted]
 

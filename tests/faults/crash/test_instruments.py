@@ -136,5 +136,5 @@ def test_corruption_causes_no_invalid_memory_access(built: Path) -> None:
 
 @pytest.mark.skipif(not PROOF, reason="tests of the instruments themselves: .ci/run proof")
 def test_seeded_bugs_are_caught(built: Path) -> None:
-    sample = ("--sample", int(SAMPLE) % 3) if SAMPLE else ()
+    sample = ("--sample", SAMPLE) if SAMPLE else ()
     run(sys.executable, "-P", HERE / "seeded.py", "--built", built, "--trust", *sample)
