@@ -89,10 +89,9 @@ _HTTP_STATUS = (
     "curl can exit with status 0 after an HTTP error or a redirect, so the items that it sends "
     "could be lost. Add '--fail --location --max-redirs 0' to each curl command that sends data, "
     "and also '--fail-early' if it has several URLs. Write these options in the command itself, "
-    "not in a variable. With '--digest' or '--anyauth', omit '--location' and test the status "
-    "of each request instead, as in: curl -o /dev/null -w '%{http_code}' ... | grep -q ^2. If the "
-    "command already tests the response, the forwarder could not verify that test; use one of "
-    "these forms, or start the command with 'set +e;' to turn the check off"
+    "not in a variable. They are required even if the command also tests the response. With "
+    "'--digest' or '--anyauth', use this form instead: curl -o /dev/null -w '%{http_code}' ... | "
+    "grep -q ^2. To turn the check off, start the command with 'set +e;'"
 )
 
 

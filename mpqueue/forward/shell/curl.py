@@ -3,6 +3,10 @@
 By default, curl exits with status 0 for any HTTP response. With `--fail`, it still does so for a
 redirect, and for an error from any URL but the last. With `--location`, it follows most redirects
 with a GET request, which has no body.
+
+Only two forms are accepted: the options that make curl itself fail, and a pipe from curl to a grep
+that requires a 2xx status. Other tests of the response are not analyzed, because their results
+depend on text that only the server knows. A script can combine such a test with the first form.
 """
 
 import re
@@ -11,8 +15,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import dropwhile, pairwise
 
-from mpqueue.forward.shell.response import predict_tests
-from mpqueue.forward.shell.simulation import detects_failure, ignored_conditions, may_send, programs
+from mpqueue.forward.shell.simulation import ASSIGNED, ignored_conditions, may_send, programs
 from mpqueue.forward.shell.syntax import Node
 
 # Matches the word `curl` anywhere in a command, because a wrapper such as `sudo` may precede it.
@@ -32,9 +35,16 @@ _ROLES = {
     "location": "L|location.*",
     "config": "K|config",
     "output": "o|output",
-    "setting": "[AEHXbemuwx]|header|user|proxy|cacert|cert|key|oauth2-bearer|.*-(?:time.*|delay)",
+    "write-out": "w",
+    "setting": "[AEHXbemux]|header|user|proxy|cacert|cert|key|oauth2-bearer|.*-(?:time.*|delay)",
 }
-_TAKES_VALUE = "data", "upload", "output", "setting", "retry"
+_TAKES_VALUE = "data", "upload", "output", "write-out", "setting", "retry"
+_REPEATS = re.compile(r"\b(?:xargs|parallel) | -exec(?:dir)? ")
+_STATUS_FORMAT = re.compile(r"%\{(?:http|response)_code\}(?:\\n)?")
+# Matches a grep command whose pattern can match only a 2xx status, such as `^2` or `204`.
+_REQUIRES_2XX = re.compile(
+    rf"""{ASSIGNED}(?:\S*/)?grep(?: -[qx]+)* (["']?)(?:\^2[\d.]*\$?|2[\d.]{{2}})\1\s*"""
+)
 _STDIN = "-", ".", "/dev/stdin"
 
 
@@ -109,15 +119,21 @@ def _uses_script_variable(script: Node, word: str) -> bool:
     return any(re.search(setter.format(name), sources, re.MULTILINE) for name in names)
 
 
-def _tests_response(script: Node, curl: Node, words: list[str]) -> bool:
-    """Return whether the script tests the response to `curl`, and fails after a rejection."""
-    writers = (each.parts[0] for each in script.walk() if each.kind in ("|", "$("))
-    others = _within(each for each in writers if curl in each.walk()) - set(curl.walk())
-    # One test cannot check the combined output of several requests.
-    if _has_several_urls(words) or any(_CURL.search(each.text) for each in others):
+def _tests_status(script: Node, curl: Node, words: list[str]) -> bool:
+    """Return whether `curl` makes one request, and pipes only its status to a test for 2xx.
+
+    A failure of that test has the same effect on the script as a failure of curl, because both are
+    in one pipeline. The caller of this module checks that such a failure is not hidden.
+    """
+    options = dict(_options(words))
+    if _has_several_urls(words) or _REPEATS.search(curl.text):
         return False
-    files = (value for name, value in _options(words) if name == "output")
-    return detects_failure(script, curl, predict_tests(script, curl, files))
+    if options.get("output", "-") in ("-", "/dev/stdout"):
+        return False  # A line of the response's body could match the pattern.
+    return bool(_STATUS_FORMAT.fullmatch(options.get("write-out", ""))) and any(
+        node.kind == "|" and node.parts[0] is curl and _REQUIRES_2XX.fullmatch(node.parts[1].source)
+        for node in script.walk()
+    )
 
 
 def _has_several_urls(words: list[str]) -> bool:
@@ -132,7 +148,7 @@ def _reports_failure(script: Node, curl: Node, words: list[str]) -> bool:
         return False
     covers_all_urls = "fail-early" in options or not _has_several_urls(words)
     fails = "location" in options and "fail" in options and covers_all_urls
-    return fails or _tests_response(script, curl, words)
+    return fails or _tests_status(script, curl, words)
 
 
 def overlooks_http_failure(script: Node) -> bool:

@@ -12,14 +12,11 @@ assumes that the script checks all later exit statuses itself.
 """
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from mpqueue.forward.shell.syntax import Node
-
-Outcomes = Mapping[Node, frozenset[bool]]
-"""The possible results of some tests. For a `case`, False means that only `*` matches."""
 
 _VALUE = r"""(?>(?:"(?:\\.|[^"\\])*"|\$'(?:\\.|[^'\\])*'|\$\{[^{}]*\}|\\.|[^ ])*)"""
 ASSIGNED = rf"(?>(?:\w+={_VALUE} +)*)"
@@ -75,8 +72,6 @@ class _Shell:
     # argument uses that status. The value is None outside a trap and in a trap for ERR.
     ok_before_trap: bool | None = None
     argument: str = "$1"  # The first argument of the current function.
-    # If set, `failing` exits with status 0, and only these tests can detect its failure.
-    tests: Outcomes | None = None
 
     def run(self, node: Node, states: set[_State]) -> set[_State]:
         """Return the possible states after `node`, given the possible states before it."""
@@ -129,8 +124,7 @@ class _Shell:
                 unmatched = states if node.text != "*" else self.run(parts[-1], states)
                 # Assume that `case` tests the failed program's status or output, and that only the
                 # pattern `*` matches after a failure.
-                is_unrelated = self.tests is not None and node not in self.tests
-                intact = {each for each in states if is_unrelated or not each.lost}
+                intact = {each for each in states if not each.lost}
                 return unmatched.union(*(self.run(part, intact) for part in parts[1:]))
             case "for" | "while" | "until":
                 return self._loop(node, state)
@@ -201,7 +195,7 @@ class _Shell:
                 return {each._replace(traps=each.traps | {part}) for each in states}
             shell = replace(self, errexit=self.errexit and self.inherit_errexit)
             if part.kind == "shell":
-                shell = replace(_start(self.failing, part.parts[0], part.text), tests=self.tests)
+                shell = _start(self.failing, part.parts[0], part.text)
             states = {s for each in states for s in shell._subshell(part.parts[0], each)}
         return states
 
@@ -214,13 +208,7 @@ class _Shell:
         """Run a simple command whose substitutions have already run."""
         name, _, argument = self._expand(node.text).partition(" ")
         succeeded, failed = state._replace(ok=True), state._replace(ok=False)
-        if self.tests is not None and node is self.failing:
-            return {succeeded._replace(lost=True)}
-        if self.tests and state.lost and node in self.tests:
-            return {state._replace(ok=result) for result in self.tests[node]}
-        if self.tests is None and (
-            node is self.failing or (state.lost and node.source == self.failing.source)
-        ):
+        if node is self.failing or (state.lost and node.source == self.failing.source):
             # This is the command that is assumed to fail. If the script has already saved its
             # failure in a variable, also simulate a success. A loop may run the command again for
             # the next item, and `status=$?` could then erase the saved failure.
@@ -366,12 +354,6 @@ def _only_prepares(writer: Node, reader: Node) -> bool:
     target = re.fullmatch(r"cat *> *([^>\s]+)", writer.source)
     reads = target and re.search(rf"[<@] *{re.escape(target[1])}(?!\S)", reader.source)
     return bool(reads) and may_send(reader)
-
-
-def detects_failure(script: Node, program: Node, tests: Outcomes) -> bool:
-    """Return whether `tests` make `script` fail if `program` fails but exits with status 0."""
-    shell = replace(_start(program, script, "sh -e -o pipefail"), tests=tests)
-    return bool(tests) and not any(x.ok and x.lost for x in shell.run_to_exit(script, _State()))
 
 
 def find_hidden_failure(script: Node) -> Node | None:

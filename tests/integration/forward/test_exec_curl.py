@@ -13,30 +13,13 @@ from mpqueue.forward.shell.checks import find_problem
 
 REMEDY = "--fail --location --max-redirs 0"
 STATUS = "-o /dev/null -w %{http_code}"
-TESTS = [  # Ways to test the HTTP status in the variable `code`.
+TESTS = [  # Tests of the HTTP status in the variable `code` that accept some rejections.
     "case $code in 2*) echo ok;; *) echo failed;; esac",
-    "case $HOME in /*) ;; *) exit 1;; esac; [ $code != 1 ]",
     "if [ $code != 200 ]; then echo failed; exit; fi",
-    "if [ $code -ne 200 ]; then echo failed; exit 1; fi",
-    "if [ $code -ge 300 ]; then exit 1; fi",
     "if [ $code -ge 400 ]; then exit 1; fi",
-    "if echo $code | grep -q ^5; then exit 1; fi",
-    "[ $code = 200 ] && echo ok; echo done",
     "[ $code = 200 ] || exit 0",
-    "if [ ! $code = 200 ]; then exit 1; fi",
-    "[ $code -lt 300 ] 2>/dev/null",
-    "[ $((code / 100)) -lt 4 ]",
-    "last=${code##* }; [ $last = 200 ]",
-    """[ "$(echo $code | grep ^5)" = '' ]""",
-    "[ $code = 200 -o $code = 201 ]",
-    "[ $code -ge 200 ] && [ $code -le 299 ]",
-    "[ $code -ge 200 -a $code -lt 400 ]",
-    "[ $((code / 100)) -eq 2 ]",
-    '[ -n "$PATH" ]; echo $code',
     "echo $code | grep -qv ^5",
-    "check() { [ $1 = 200 ]; }; check $code",
-    "class=$(echo $code | cut -c1); test $class = 2",
-    "failed=0; [ $code = 200 ] || failed=1; exit $failed",
+    f"code=$(curl {STATUS} HEALTH); [ $code = 200 ]",
 ]
 
 
@@ -52,6 +35,7 @@ class Endpoint(BaseHTTPRequestHandler):
         self.send_response(status)
         self.send_header("Location", "/200")
         self.end_headers()
+        self.wfile.write(b"2 items were received\n")
 
     def do_GET(self) -> None:
         self.send_response(200)
@@ -88,11 +72,9 @@ def address(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         "xargs -I{} curl -d {} URL",
         'while read -r line || [ -n "$line" ]; do curl -d "$line" URL; done',
         "curl --proxy socks5://unused -d @- URL",
-        f"post() {{ curl {STATUS} -d @- URL; }}; post | grep -q ^2",
         "post() { curl -d @- URL; }; post",
         f"curl -L {STATUS} -d @- URL | grep -q ^2",
         f"curl {STATUS} -d @- URL | grep -q ^2",
-        f'code=$(curl {STATUS} -d @- URL); [ "$code" = 200 ]',
         f"curl {REMEDY} --data-binary @- URL",
         "curl -fsSL --max-redirs 0 -d@- URL",
         f"curl {REMEDY} -d @- URL STORE",
@@ -108,7 +90,6 @@ def address(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         "curl -d @- URL >out; if [ -s out ]; then cat out; fi",
         "curl -d @- URL >out; grep ERROR out || true",
         f"if ! curl {STATUS} -d @- URL | LC_ALL=C grep -q ^2; then exit 1; fi",
-        f'code=$(curl {STATUS} -d @- URL); [ "$code" = 200 ] || [ "$code" = 201 ]',
         f"curl {REMEDY} --connect-timeout ${{T:-5}} -d @- URL",
         "sed s/a/a/ | xargs -I{} curl -d {} URL",
         "options='-d @-'; curl $options URL",
@@ -116,11 +97,14 @@ def address(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         'reply=$(curl -d @- URL); echo "$reply"',
         "curl -f -d @- URL | { ! grep error; }",
         "curl -o r -d @- URL; grep -q root /etc/passwd",
-        f"curl {STATUS} -d @- URL >reply; grep -q ^2 reply",
         f"curl {STATUS} -d @- URL | /bin/grep -q ^2",
-        f"case $(curl {STATUS} -d @- URL) in 2*) ;; *) exit 1;; esac",
-        f'[ "$(curl {STATUS} -d @- URL)" = 200 ]',
-        f"curl {STATUS} -d @- URL | {{ read -r code || true; [ $code = 200 ]; }}",
+        f"curl {STATUS} -d @- URL | grep -qx '2..'",
+        f"curl {STATUS} -d @- URL | grep -q 2",
+        f"curl {STATUS} -d @- URL | grep -vq ^5",
+        f"sed s/a/a/ | curl {STATUS} -d @- URL | grep 200 ",
+        "curl -w %{http_code} -d @- URL | grep -q ^2",
+        "curl -o /dev/null -w %{size_download} -d @- URL | grep -q ^2",
+        "curl -i -d @- URL | grep -q HTTP",
         f"xargs -I@@ bash -o pipefail -c 'curl {STATUS} -d @@ URL | grep -q ^2'",
         *(f"code=$(curl {STATUS} -d @- URL); {test}" for test in TESTS),
     ],
@@ -129,7 +113,8 @@ def test_a_command_is_refused_exactly_if_curl_can_lose_the_batch(
     template: str, address: str, tmp_path: Path
 ) -> None:
     def fill(status: int) -> str:
-        return template.replace("URL", f"{address}/{status}").replace("STORE", f"{address}/200")
+        command = template.replace("URL", f"{address}/{status}")
+        return command.replace("STORE", f"{address}/200").replace("HEALTH", address)
 
     def loses_batch(status: int) -> bool:
         Endpoint.stored = []
@@ -161,6 +146,7 @@ def test_a_command_is_refused_exactly_if_curl_can_lose_the_batch(
         (f"cat >f; {{ curl {STATUS} -d @f A; curl {STATUS} -d @f B; }} | grep -q ^2", REMEDY),
         ("curl -fL --post301 --post302 -d @- URL", REMEDY),  # It could reach a login page.
         (f"curl {REMEDY} --retry 3 -T - URL", "Remove '--retry'"),
+        (f"curl {STATUS} -d @- URL | grep -q ^2 || [ $? = 1 ]", "although 'curl' has failed"),
     ],
 )
 def test_other_unsafe_commands_are_refused(command: str, remedy: str) -> None:
@@ -176,16 +162,30 @@ def test_other_unsafe_commands_are_refused(command: str, remedy: str) -> None:
         'send; { curl -d "$HOSTNAME" https://example.net/log || true; }',
         f"curl {REMEDY} --retry 3 --data-binary @- URL",
         f"curl {REMEDY} -d @- URL | jq -er .ok",
-        f'f() {{ local c=$(curl {STATUS} -d @- URL); [ "$c" = 200 ]; }}; f',
         f'while read -r l; do curl {STATUS} -d "$l" URL | grep -q ^2; done',
-        f"c=$(curl {STATUS} -d @- URL); [[ $c == 2* ]]",
-        'r=$(curl -d @- URL); errors=$(echo "$r" | jq .errors); [ "$errors" = false ]',
         "send --via curl",
         "curl -T - ftp://example.net/batch",
         "set +e; curl -d @- https://example.net >reply && grep -q stored reply",
         "curl -K settings -d @- https://example.net",
-        "curl -d @- -o reply https://example.net && grep -q stored reply",
     ],
 )
 def test_other_uses_of_curl_are_accepted(command: str) -> None:
     assert find_problem(command) is None
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        f'code=$(curl {STATUS} -d @- URL); [ "$code" = 200 ]',
+        f"case $(curl {STATUS} -d @- URL) in 2*) ;; *) exit 1;; esac",
+        f"curl {STATUS} -d @- URL >reply; grep -q ^2 reply",
+        f"post() {{ curl {STATUS} -d @- URL; }}; post | grep -q ^2",
+        'r=$(curl -d @- URL); errors=$(echo "$r" | jq .errors); [ "$errors" = false ]',
+        "curl -d @- -o reply URL && grep -q stored reply",
+    ],
+)
+def test_any_other_test_of_the_response_is_accepted_with_the_suggested_options(
+    command: str,
+) -> None:
+    assert REMEDY in (find_problem(command) or "")
+    assert find_problem(command.replace("curl", f"curl {REMEDY}")) is None
