@@ -27,6 +27,7 @@ SUITES = (
 
 
 @pytest.mark.exhaustive
+@pytest.mark.essential
 @pytest.mark.timeout(900)
 def test_the_api_under_sanitizers(build: Path, tmp_path: Path) -> None:
     need_sanitizer("address,undefined", build)

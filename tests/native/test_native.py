@@ -6,7 +6,7 @@ import pytest
 
 from instruments import make, need, need_sanitizer
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.essential, pytest.mark.timeout(900)]
 
 
 @pytest.mark.parametrize(("name", "kind"), [("address,undefined", "asan"), ("thread", "tsan")])

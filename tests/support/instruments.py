@@ -57,7 +57,11 @@ def pytest_pycollect_makeitem() -> Generator[None, object, object]:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """If MPQ_SAMPLE is 0, 1 or 2, run that third of the cases of each test with four or more."""
+    """If MPQ_SAMPLE is 0, 1 or 2, run only that third of the costly tests.
+
+    A test with four or more cases runs a third of them. An exhaustive test with fewer cases runs in
+    one of the three samples, unless it is marked `essential`.
+    """
     if not SAMPLE:
         return
     tests = defaultdict[str, list[pytest.Item]](list)
@@ -65,11 +69,18 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         tests[item.nodeid.partition("[")[0]].append(item)
     omitted = set()
     for name, cases in tests.items():
+        generator = random.Random(name)
         if len(cases) > 3:
-            random.Random(name).shuffle(cases)
+            generator.shuffle(cases)
             omitted.update(set(cases) - set(cases[int(SAMPLE) :: 3]))
+        elif generator.randrange(3) != int(SAMPLE):
+            omitted.update(filter(_may_be_omitted, cases))
     config.hook.pytest_deselected(items=list(omitted))
     items[:] = [item for item in items if item not in omitted]
+
+
+def _may_be_omitted(case: pytest.Item) -> bool:
+    return bool(case.get_closest_marker("exhaustive")) and not case.get_closest_marker("essential")
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

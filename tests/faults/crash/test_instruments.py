@@ -33,7 +33,12 @@ IO_ERRORS, FAILURES = ("sample" if FULL else "quick", 3_000) if PROOF else ("msy
 BIT_STRIDE, FLIPS = (2_000, 50_000) if PROOF and FULL else (8_000, 10_000)
 FILE_FAULTS = 300 if PROOF else 50
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.crash, pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.exhaustive,
+    pytest.mark.essential,
+    pytest.mark.crash,
+    pytest.mark.timeout(1800),
+]
 
 
 @pytest.fixture

@@ -9,6 +9,7 @@ from instruments import make, size
 
 
 @pytest.mark.exhaustive
+@pytest.mark.essential
 @pytest.mark.crash
 @pytest.mark.timeout(600)
 def test_interleaved_processes_preserve_items(build: Path) -> None:

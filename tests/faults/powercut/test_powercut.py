@@ -33,6 +33,7 @@ def _skip_if_unsupported(done: subprocess.CompletedProcess[str]) -> None:
 
 
 @pytest.mark.exhaustive
+@pytest.mark.essential
 @pytest.mark.timeout(1800)
 def test_guarantees_hold_after_power_cuts(build: Path, seed: int) -> None:
     each = min(100, max(1, POINTS // 16))  # 16 recordings pair every filesystem with every policy
@@ -47,6 +48,7 @@ def test_guarantees_hold_after_power_cuts(build: Path, seed: int) -> None:
 
 
 @pytest.mark.exhaustive
+@pytest.mark.essential
 @pytest.mark.timeout(600)
 def test_a_skipped_flush_is_detected(build: Path, tmp_path: Path) -> None:
     """A core whose msync does nothing loses items, and the saved recording reproduces the loss."""

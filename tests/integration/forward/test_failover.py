@@ -157,6 +157,7 @@ def run_load(pipelines: list[Pipeline], items: int) -> None:
 
 
 @pytest.mark.exhaustive
+@pytest.mark.essential
 @pytest.mark.timeout(120 + 60 * KILLS)
 def test_items_are_delivered_once_or_counted_as_lost_when_the_leader_is_killed(
     cluster: Cluster, retaining: mpqueue.Queue, plain: mpqueue.Queue, forward: Forward, seed: int
