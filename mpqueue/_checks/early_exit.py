@@ -14,7 +14,7 @@ count as early exits only if a shutdown flag controls them.
 
 import ast
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from types import CodeType, FrameType
 
@@ -115,22 +115,73 @@ def _first_before_use(exits: list[ast.stmt], block: ast.With, scope: ast.AST, tr
     first = min(exits, key=_start)
     end = first.end_lineno or 0, first.end_col_offset or 0
     names = _item_names(block, scope)
-    closures = (x for x in ast.walk(tree) if isinstance(x, _SCOPES) and x is not tree)
-    if any(names & _free_names(each) for each in closures):
+    closures = [x for x in ast.walk(tree) if isinstance(x, _SCOPES) and x is not tree]
+    copies = _copies(block, names, tree, closures)
+    variables = {name for each in copies for name in _assigned_by(each)}
+    if any((names | variables) & _free_names(each) for each in closures):
         return 0
+    copied = {node for each in copies for node in ast.walk(each)}
+
+    def uses_in(node: ast.AST) -> Iterator[tuple[ast.Name, bool]]:
+        yield from (use for use in _uses(node, names) if use[0] not in copied)
+        yield from ((name, True) for name in _reads(node) if name.id in variables)
+
     # A later statement in a `finally` clause or an inner loop can run before the block ends.
     for node in ast.walk(block):
         parts = [node] if isinstance(node, _LOOPS) else getattr(node, "finalbody", [])
-        if first in ast.walk(node) and any(use for x in parts for use in _uses(x, names)):
+        if first in ast.walk(node) and any(use for x in parts for use in uses_in(x)):
             return 0
     # If the exit is in an `else` clause, the body of its `if` statement has not run.
     branches = (x for x in ast.walk(block) if isinstance(x, ast.If) and first in x.orelse)
     skipped = {node for branch in branches for each in branch.body for node in ast.walk(each)}
-    uses = list(_uses(scope, names))
+    uses = list(uses_in(scope))
     if any(_start(name) < end and name not in skipped for name, _ in uses):
         return 0
     inside = set(ast.walk(block))
     return first.lineno if any(name in inside and is_work for name, is_work in uses) else 0
+
+
+def _copies(
+    block: ast.With, names: set[str], tree: ast.AST, closures: Sequence[ast.AST]
+) -> list[ast.Assign]:
+    """Return the statements that only copy the item's content, such as `job = item.value`.
+
+    Such a statement does no work, so the uses of its variables count instead. A statement is
+    omitted if code after the block can read those variables, because that code may do the work.
+    """
+    hidden = {node for each in (block, *closures) for node in ast.walk(each)}
+    visible = {name.id for name in _reads(tree) if name not in hidden}
+    declarations = (x for x in ast.walk(tree) if isinstance(x, ast.Global | ast.Nonlocal))
+    visible.update(name for each in declarations for name in each.names)
+    return [
+        node
+        for node in ast.walk(block)
+        if isinstance(node, ast.Assign) and _is_content(node.value, names)
+        if (assigned := _assigned_by(node)) and not assigned & visible
+    ]
+
+
+def _is_content(value: ast.expr, names: set[str]) -> bool:
+    """Return whether `value` only reads or decodes the content of an item in `names`."""
+    match value:
+        case ast.Attribute(ast.Name(name), "value" | "body" | "headers"):
+            return name in names
+        case ast.Subscript(inner, ast.Constant()) | ast.Call(ast.Attribute(inner, "decode")):
+            return _is_content(inner, names)
+        case ast.Call(ast.Attribute(ast.Name("json"), "loads"), [inner]):
+            return _is_content(inner, names)
+    return False
+
+
+def _assigned_by(statement: ast.Assign) -> set[str]:
+    """Return the variables that `statement` assigns, or an empty set if it has another target."""
+    targets = [x for each in statement.targets for x in getattr(each, "elts", [each])]
+    variables = [each.id for each in targets if isinstance(each, ast.Name)]
+    return set(variables) if len(variables) == len(targets) else set()
+
+
+def _reads(tree: ast.AST) -> Iterator[ast.Name]:
+    return (x for x in ast.walk(tree) if isinstance(x, ast.Name) and isinstance(x.ctx, ast.Load))
 
 
 def _item_names(block: ast.With, scope: ast.AST) -> set[str]:
