@@ -87,6 +87,9 @@ class LoopState[T = bytes]:
                 abandoned = is_loop_variable(caller, item)
             if not abandoned:
                 item._on_drop = _DropRecorder(self)
+                # A loop that feeds an executor reserves the whole backlog. If the process is
+                # killed, only the items that were being processed must use up an attempt.
+                item._note_waiting()
             # Another thread may have settled the item since the check above.
             elif not item.settled:
                 item.release()

@@ -412,7 +412,13 @@ class InFlight[T = bytes]:
             cause = "was already acked"
         gone = item._role.closed and not item._role._auto_closed
         error = ConsumerGone if gone else StaleItem
-        raise error(f"{self.queue.path}: item {item.seq} {cause}; this item was not changed")
+        message = f"{self.queue.path}: item {item.seq} {cause}; this item was not changed"
+        if item._entries and item._settled and not item._acked:
+            message += (
+                ". If a `with item:` block has nacked the item because of an exception, catch the "
+                "exception and settle the item inside that block"
+            )
+        raise error(message)
 
     def _lease(self, seq: int, delivery: Delivery, seconds: float) -> None:
         delivery.due = time.monotonic() + as_seconds(seconds)

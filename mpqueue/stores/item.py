@@ -292,6 +292,13 @@ class StoreItem[T = bytes]:
         if self._delivery is not None:
             self._delivery.ack_refused = refused
 
+    def _note_waiting(self) -> None:
+        """Do nothing, so a crash counts as an attempt even if processing has not started.
+
+        Storing the attempt later would make the first read of the item write to the store. That
+        write could wait forever for a transaction of the application in the same database.
+        """
+
     def _unreserve(self) -> None:
         """Release the item without counting an attempt, unless it is no longer in flight."""
         with contextlib.suppress(StaleItem, Closed):

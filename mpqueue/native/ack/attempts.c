@@ -20,7 +20,8 @@
  *
  * I1. An attempt is stored before the application receives the item, so it is counted even if the
  *     item crashes the consumer. After mpq_supervise(), a delivery is counted only when the caller
- *     calls mpq_count_attempt().
+ *     calls mpq_count_attempt(). mpq_set_started() removes the attempt from the stored count while
+ *     the item waits for a worker, because a waiting item cannot cause a crash.
  * I2. Writing a resolved mark overwrites the attempt count in the item's frame. The count is first
  *     saved in the control file, so that it can be restored if the consumer dies before the commit.
  *     All held items use the same field for this, control->held_attempts. One held item's mark must
@@ -215,6 +216,26 @@ mpq_status mpq_count_attempt(struct mpq_consumer *consumer, uint64_t seq, uint64
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (mpq_token_is_valid(entry, seq, token) && entry->uncounted)
         mpq_attempts_increment(consumer, entry);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status;
+}
+
+mpq_status mpq_set_started(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                           bool started, struct mpq_error *error)
+{
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
+    struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+    if (mpq_token_is_valid(entry, seq, token) && entry->state == MPQ_ENTRY_IN_FLIGHT &&
+        !entry->uncounted) {
+        /* Store the state that a release would store, but leave the entry itself unchanged. */
+        struct mpq_entry stored = *entry;
+        if (!started) {
+            mpq_attempts_refund(&stored);
+            stored.attributed = !mpq_attempts_exhausted(consumer, stored.attempts);
+        }
+        mpq_entry_store(consumer, &stored);
+        entry->marked = stored.marked;
+    }
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }

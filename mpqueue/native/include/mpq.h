@@ -23,6 +23,7 @@
 #include <stdint.h>
 
 #include "include/layout.h"
+#include "include/stats.h"
 
 struct mpq_queue; /* a handle to an open queue */
 struct mpq_consumer; /* the consumer role, held by a queue handle */
@@ -517,6 +518,12 @@ void mpq_consumer_set_failed(struct mpq_consumer *consumer);
 /* Counts a delivery as an attempt. Does nothing if it is already counted or has ended. */
 [[nodiscard]] mpq_status mpq_count_attempt(struct mpq_consumer *consumer, uint64_t seq,
                                            uint64_t token, struct mpq_error *error);
+/* Sets whether a delivery would count as an attempt if the consumer crashed now. Pass false while
+ * the item waits for a worker, and true before its processing starts. Only the stored count
+ * changes, so a nack or an expired lease still counts as an attempt. Does nothing if the delivery
+ * has ended or is not counted. */
+[[nodiscard]] mpq_status mpq_set_started(struct mpq_consumer *consumer, uint64_t seq,
+                                         uint64_t token, bool started, struct mpq_error *error);
 /* Stops counting a delivery as an attempt. The item stays in flight. Returns MPQ_STALE if the
  * delivery has ended. */
 [[nodiscard]] mpq_status mpq_refund_attempt(struct mpq_consumer *consumer, uint64_t seq,
@@ -684,46 +691,6 @@ bool mpq_records_failures(struct mpq_consumer *consumer);
 
 /* ---- statistics and status ------------------------------------------------------------------- */
 
-struct mpq_stats { /* the fields are not read atomically as a group */
-    uint64_t enqueued_items, enqueued_bytes; /* lifetime totals of claimed frames */
-    uint64_t delivered_items, redelivered_items, acked_items, nacked_items;
-    uint64_t expired_leases;
-    uint64_t dead_items, moved_items; /* acked items that moved to dead/ or to the tail */
-    uint64_t gap_items, skipped_items, lost_items, lost_bytes, torn_items, dropped_items;
-    uint64_t lost_segments;
-    uint64_t duplicate_items; /* puts skipped by deduplication */
-    /* The number of keys in the deduplication window, and the number of corrupt key records that
-     * the last recovery found. */
-    uint64_t keys_remembered, keys_corrupt;
-    uint64_t resolved_items, resolved_bytes;
-    uint64_t depth; /* enqueued_items - resolved_items */
-    uint64_t backlog_bytes;
-    uint64_t ready_items, reserved_items, reserved_bytes, delayed_items;
-    uint64_t unsynced_items, unsynced_bytes;
-    uint64_t floor; /* the lowest seq that is not resolved */
-    uint64_t next_seq, read_seq, epoch;
-    uint64_t floor_lag_items; /* next_seq - floor */
-    /* The time since the first unresolved item became ready, or 0. Delayed items are ignored. */
-    uint64_t oldest_age_ns;
-    uint64_t segments, kept_segments, disk_bytes, capacity_bytes, free_bytes;
-    uint64_t allocated_free_bytes; /* unused space in the last segment and the prepared one */
-    uint64_t oldest_generation, tail_generation;
-    uint64_t segments_made, segments_reused, segments_removed, unreclaimed;
-    uint64_t flushes, flush_ns, flush_histogram[MPQ_HISTOGRAM];
-    uint64_t full, waits, lock_waits, lock_wait_max_ns, takeovers;
-    uint64_t cursor_writes, loss_events, corrupt_saved, corrupt_skipped;
-    /* The number of entries in the member table, and how many of them belong to handles that are
-     * still open. Handles that do not fit in the table are not counted. */
-    uint64_t members, members_alive;
-    uint64_t consumer_pid; /* 0 if there is no consumer or it is not in the member table */
-    uint64_t blocked_on_claim_pid; /* the process whose unpublished frame the consumer waits for */
-    uint64_t unfinished_items; /* items that get() acked, awaiting task_done(); 0 if no consumer */
-    uint64_t recoveries, recovered_at_most;
-    uint32_t sealed, poison_errno, poison_stage, weak, fault, durability;
-    uint32_t consumer_attached; /* set if there is a consumer, even one not in the member table */
-    uint32_t consumer_is_other; /* set if the queue's consumer belongs to another handle */
-    uint32_t delays_unknown; /* if nonzero, ignore ready_items, delayed_items, oldest_age_ns */
-};
 /* In a forked child, the first call on an inherited handle joins the queue as a new member, and
  * mpq_is_joined is false until then. Joining blocks while another process is opening the queue.
  * Only a function that takes a struct mpq_call can interrupt that wait, so call mpq_ensure_joined
@@ -755,14 +722,6 @@ int mpq_dir_fd(struct mpq_queue *queue);
  * In both cases, statistics and options read before this call are invalid. */
 [[nodiscard]] mpq_status mpq_check_control(struct mpq_queue *queue, struct mpq_error *error);
 
-struct mpq_member_info {
-    uint64_t incarnation, pid, pid_namespace, start_time, joined_at;
-    uint64_t enqueued_items, enqueued_bytes, full, dropped_items;
-    uint64_t unsynced_bytes; /* upper bound on this member's bytes that are not yet durable */
-    uint64_t waits, lock_waits, lock_wait_max_ns, flushes, flush_ns;
-    uint32_t role, alive, weak;
-    char command[16];
-};
 /* Describes up to `max` members in `infos` and returns their number. Members that died without
  * closing are included. Closed handles, and those that did not fit in the member table, are not. */
 uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uint32_t max);

@@ -196,3 +196,48 @@ def test_an_async_ack_after_the_close_warns(tmp_path, caplog, monkeypatch):
 
     asyncio.run(main())
     assert "Wait for the workers" in caplog.text
+
+
+def test_settling_after_a_failed_block_names_the_remedy(opener):
+    with opener() as q, q.consumer() as consumer:
+        q.put(b"x")
+        with contextlib.suppress(ValueError), consumer.reserve() as item:
+            raise ValueError
+        with pytest.raises(mpqueue.StaleItem, match=r"settle the item inside that block$"):
+            item.dead_letter()
+        assert len(q) == 1
+
+
+_KILLED_WITH_A_BACKLOG = """
+import asyncio, os, sys, mpqueue, mpqueue.aio
+
+def process_some(items):
+    by_number = {item.seq: item for item in items}
+    by_number[1].__enter__()
+    by_number[2].value
+    by_number[3].nack(delay=0)
+    os._exit(0)
+
+async def main():
+    async with mpqueue.aio.AsyncQueue(mpqueue.Queue(sys.argv[1])).consumer() as consumer:
+        loop = aiter(consumer)
+        process_some([await anext(loop) for _ in range(6)])
+
+if sys.argv[2] == "asyncio":
+    asyncio.run(main())
+loop = getattr(mpqueue.Queue(sys.argv[1]).consumer(), sys.argv[2])()
+process_some([next(loop) for _ in range(6)])
+"""
+
+
+@pytest.mark.crash
+@pytest.mark.parametrize("loop", ["follow", "drain", "asyncio"])
+def test_a_kill_uses_no_attempt_of_the_items_that_wait_for_a_worker(spool, run_python, loop):
+    with mpqueue.Queue(spool) as q:
+        q.put_many([b"x"] * 6)
+        for kills in 1, 2:
+            run_python(_KILLED_WITH_A_BACKLOG, spool, loop)
+            with q.consumer() as consumer:
+                attempts = {item.seq: item.attempts for item in consumer.peek_many(6)}
+            # The loop did not get past item 6, so that item may have caused the crash.
+            assert attempts == {1: kills, 2: kills, 3: kills, 4: 0, 5: 0, 6: kills}

@@ -148,7 +148,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->settled = peeked;
     self->acked = self->ack_refused = self->lost = self->single = 0;
     self->ext = self->headers = self->on_drop = self->outputs = self->read_id = nullptr;
-    self->rejected = self->started = self->refusals = self->uses_role = 0;
+    self->rejected = self->started = self->waiting = self->refusals = self->uses_role = 0;
     self->blocks = 0;
     self->entered = (struct block_events){.interrupts = interrupts_count(), .puts = puts_started};
     self->signals = atomic_load(&signals_handled);
@@ -536,26 +536,6 @@ static void typed_dealloc(PyObject *object)
 
 /* ---- types ----------------------------------------------------------------------------------- */
 
-static PyObject *item_count_attempt(PyObject *object, PyObject *Py_UNUSED(ignored))
-{
-    struct item_object *self = (struct item_object *)object;
-    struct mpq_error error;
-    mpq_status status = role_check(self->role, &error);
-    if (status == MPQ_OK)
-        status = mpq_count_attempt(self->role->consumer, self->seq, self->token, &error);
-    return none_or_raise(self->role->state, status, &error);
-}
-
-static PyObject *item_refund_attempt(PyObject *object, PyObject *Py_UNUSED(ignored))
-{
-    struct item_object *self = (struct item_object *)object;
-    struct mpq_error error;
-    mpq_status status = role_check(self->role, &error);
-    if (status == MPQ_OK)
-        status = mpq_refund_attempt(self->role->consumer, self->seq, self->token, &error);
-    return none_or_raise(self->role->state, status, &error);
-}
-
 SETTLING_FAST(item, item_method_ack)
 SETTLING_FAST(item, item_method_nack)
 SETTLING_FAST(item, item_method_dead_letter)
@@ -666,6 +646,9 @@ static PyMethodDef item_methods[] = {
     {"_refund_attempt", item_refund_attempt, METH_NOARGS,
      "_refund_attempt($self, /)\n--\n\n"
      "Undo _count_attempt(). The item stays in flight."},
+    {"_note_waiting", item_note_waiting, METH_NOARGS,
+     "_note_waiting($self, /)\n--\n\n"
+     "Keep a crash from counting as an attempt until the processing of the item starts."},
     {"__enter__", item_enter_settling, METH_NOARGS, nullptr},
     {"__exit__", item_exit_settling, METH_VARARGS, nullptr},
     {"__reduce__", item_reduce, METH_NOARGS, nullptr},

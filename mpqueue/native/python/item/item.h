@@ -6,6 +6,7 @@
 #include "python/handle/objects.h"
 #include "python/checks/block_events.h"
 #include "python/checks/put_retry.h"
+#include "python/item/refund.h"
 
 struct typed_object {
     struct item_object item;
@@ -38,6 +39,8 @@ static inline void item_start(struct item_object *item, bool entering)
     if (!item->started)
         item->entered.puts = puts_started;
     item->started = 1;
+    if (UNLIKELY(item->waiting))
+        item_end_waiting(item);
     if (UNLIKELY(item->ext))
         retry_read_record(item, entering);
 }

@@ -91,6 +91,15 @@ PyObject *item_get_lost(PyObject *object, void *Py_UNUSED(closure))
 int item_settle_failed(struct item_object *item, mpq_status status, const struct mpq_error *error)
 {
     const bool lost = status == MPQ_STALE && item_is_lost(item);
+    struct mpq_error explained;
+    if (status == MPQ_STALE && item->settled && item->started && !item->acked) {
+        explained = *error;
+        const size_t length = strlen(explained.message);
+        (void)snprintf(explained.message + length, sizeof explained.message - length,
+                       ". If a `with item:` block has nacked the item because of an exception, "
+                       "catch the exception and settle the item inside that block");
+        error = &explained;
+    }
     item->settled |= status == MPQ_STALE;
     if (lost)
         item_report(item->role, "report_lost_lease", item->seq);

@@ -1,4 +1,4 @@
-/* refund.h - Keep an orderly shutdown from using up delivery attempts. */
+/* refund.h - Refund the delivery attempts that an item did not use. */
 #ifndef MPQ_PYTHON_ITEM_REFUND_H
 #define MPQ_PYTHON_ITEM_REFUND_H
 
@@ -13,5 +13,12 @@
  * consumer then treats those items as if this one had crashed (see mpq_consumer_set_failed()).
  * This function also calls reserved_refund(), which handles batches. */
 void items_refund(struct handle *handle);
+
+PyObject *item_count_attempt(PyObject *object, PyObject *ignored);
+PyObject *item_refund_attempt(PyObject *object, PyObject *ignored);
+/* Implements Item._note_waiting(). If the processing of the item has not started, a crash does not
+ * count as an attempt until item_end_waiting() is called. */
+PyObject *item_note_waiting(PyObject *object, PyObject *ignored);
+void item_end_waiting(struct item_object *item);
 
 #endif
