@@ -90,6 +90,9 @@ def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
                 source,
                 os.path.dirname(source),
             )
+        for nested in Path(source).iterdir():
+            if nested.name != DIRECTORY and os.path.isfile(nested / "meta"):
+                log.warn("%s: this backup omits the nested queue %s", target, nested)
         stack.enter_context(_explaining_file_limit())
         # Read the count of dead letters before taking the snapshot. If the count were read
         # afterward, it could include a first dead letter that arrived after the snapshot. The

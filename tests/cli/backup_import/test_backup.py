@@ -551,3 +551,15 @@ def test_io_error_does_not_omit_the_dead_letters(
     with monkeypatch.context() as patch, pytest.raises(OSError, match=os.strerror(errno.EIO)):
         patch.setattr(os, "stat", failing_stat)
         mpqueue.backup(spool, tmp_path / "copy")
+
+
+def test_a_backup_warns_that_it_omits_a_nested_queue(
+    spool: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with mpqueue.Queue(spool) as q, q.consumer() as consumer:
+        q.put(b"job")
+        consumer.reserve().dead_letter()
+    mpqueue.Queue(spool / "urgent").close()
+    mpqueue.backup(spool, tmp_path / "copy")
+    (message,) = caplog.messages
+    assert message.endswith(f"omits the nested queue {spool / 'urgent'}")
