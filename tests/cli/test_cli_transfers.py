@@ -268,3 +268,15 @@ def test_an_item_that_get_did_not_finish_is_not_stored(last: bytes, stored: list
         os.close(os.dup(writing))  # Closing any descriptor of the pipe releases the announcement.
         put.communicate(b"other")
     assert (put.returncode, bodies("b")) == (2 if last else 0, stored)
+
+
+def test_put_splits_binary_input_only_on_request() -> None:
+    data = b"\x1f\x8b\0one\ntwo\nthree"
+    refused = run_cli("put", "a", stdin=data)
+    assert (refused.returncode, bodies("a")) == (2, [])
+    assert b"--file /dev/stdin" in refused.stderr
+    assert run_cli("put", "b", "--file", "/dev/stdin", stdin=data).returncode == 0
+    assert bodies("b") == [data]
+    assert run_cli("put", "a", "--lines", stdin=data).returncode == 0
+    assert pipe("get a -n all | put c") == 0
+    assert bodies("c") == data.split(b"\n")

@@ -23,6 +23,7 @@ from mpqueue._util.paths import file_type
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import has_queue
 from mpqueue.cli.formats import framing
+from mpqueue.cli.formats.content import format_of
 from mpqueue.cli.support import (
     arguments,
     exit_codes,
@@ -284,6 +285,8 @@ def run(args: argparse.Namespace) -> int:
                     raise exit_codes.UsageError(f"the next item {pipe_format.OWN_ITEM}")
                 if stdin is not None and args.key_file is None:
                     pipe_format.refuse_decrypted(stdin)
+                if args.format is None and not writer.accepted:
+                    _refuse_binary(entries)
                 writer.put(entries)
                 stdin_pipe.flush_before_ack(stdin, queue)
         except BaseException as error:
@@ -312,6 +315,15 @@ def run(args: argparse.Namespace) -> int:
         )
         return exit_codes.NOT_PRINTED
     return exit_codes.OK
+
+
+def _refuse_binary(entries: Sequence[framing.Entry]) -> None:
+    """Raise UsageError if `entries` are parts of a binary file that was split at its newlines."""
+    if len(entries) > 1 and format_of(b"\n".join(entry.body for entry in entries)) == "raw":
+        raise exit_codes.UsageError(
+            "the input is binary data, which would be split into one item per line; pass "
+            "--file /dev/stdin to put it as one item, or --lines to split it anyway"
+        )
 
 
 def _is_deadlocked(queue: mpqueue.Queue, progress: int) -> bool:

@@ -33,6 +33,7 @@ from mpqueue.cli.commands.exec.process import Command, base_environment, item_en
 from mpqueue.cli.commands.exec.retry_search import RetrySearch
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
 from mpqueue.cli.formats import framing
+from mpqueue.cli.formats.content import format_of
 from mpqueue.cli.support import exit_codes, key_file, output, pipe_format, queues
 from mpqueue.cli.support.stdout_relay import StdoutRelay
 from mpqueue.cli.support.supervision import ServiceMonitor
@@ -54,19 +55,6 @@ _UNREAD = (
 # Without -S, env(1) takes the whole rest of a "#!" line as the name of the interpreter.
 _ENV_LINE = re.compile(rb"#![ \t]*\S*/env[ \t]+(?:-S *([\w/][\w./-]*)\s|([\w/].*?)[ \t]*\n)")
 _BINARY_CODEC = re.compile(r"^(msgpack|numpy|unsafe-pickle)\b|\+zstd\b")
-# Control characters that do not occur in text.
-_CONTROL = re.compile(r"[\x00-\x08\x0e-\x1a\x1c-\x1f]")
-
-
-def _format_of(body: bytes | memoryview) -> str | None:
-    """Return "lines" for UTF-8 text, "raw" for clearly binary data, and otherwise None.
-
-    Text has no character that matches _CONTROL. Binary data is invalid UTF-8 with a NUL byte.
-    """
-    try:
-        return None if _CONTROL.search(str(body, "utf-8")) else "lines"
-    except UnicodeDecodeError:
-        return "raw" if b"\0" in bytes(body) else None
 
 
 class RelayMonitor(ServiceMonitor):
@@ -115,7 +103,7 @@ class Runner(Supervisor):
         self._locate = framing.locator(queues.meta(queue.path))
         # The format in which commands receive items on stdin. With the format "text", the runner
         # adds a missing final newline to a body that is text, passes a clearly binary body
-        # unchanged, and dead-letters any other item. See _format_of().
+        # unchanged, and dead-letters any other item. See format_of().
         raw = args.raw or _BINARY_CODEC.search(str(queue.options.codec))
         self._format: str = args.format or ("lines" if args.batch else "raw" if raw else "text")
         self._running: dict[int, Command] = {}
@@ -283,7 +271,7 @@ class Runner(Supervisor):
             self._relay.report(str(error))
             self.deliveries.reject(item, "cannot be decoded", None)
             return None
-        if self._format == "text" and _format_of(body) is None:
+        if self._format == "text" and format_of(body) is None:
             remedy = "use --raw to pass its exact bytes, or --lines to add a newline"
             self.deliveries.reject(item, f"is not text ({remedy})", f"is not text ({remedy})")
             return None
@@ -297,7 +285,7 @@ class Runner(Supervisor):
 
     def _input(self, bodies: Mapping[mpqueue.Item, bytes | memoryview]) -> list[bytes | memoryview]:
         """Return the bytes that represent each item on stdin."""
-        binary = self._format == "text" and "raw" in map(_format_of, bodies.values())
+        binary = self._format == "text" and "raw" in map(format_of, bodies.values())
         if self._format == "raw" or binary:
             return list(bodies.values())
         if self._format in ("text", "lines"):
@@ -426,14 +414,14 @@ class Runner(Supervisor):
         The format is announced to a reader of stdout, such as `mpqueue put`. See `pipe_format`.
         """
         form = self._args.output or self._format
-        if form == "text" and _format_of(item.value) == "lines":
+        if form == "text" and format_of(item.value) == "lines":
             return pipe_format.JOBS
         if form in ("raw", "text") and result.size <= select.PIPE_BUF:
             line = result.read(0, result.size).removesuffix(b"\n")
             # If the output is one line of text, such as a checksum, announce it as lines even
             # though the input was binary. `put --lines` then accepts it, and stores it as one item.
             if line and b"\n" not in line:
-                form = _format_of(line) or form
+                form = format_of(line) or form
         return pipe_format.JOB_FORMATS.get(form, pipe_format.BINARY)
 
     def _handle_failure(self, items: Items, cause: str, tail: bytes) -> None:
