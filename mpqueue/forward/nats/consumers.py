@@ -26,6 +26,7 @@ is None if the previous check did not list that consumer.
 import json
 from bisect import bisect
 from collections.abc import Mapping, Sequence
+from datetime import datetime
 from typing import Any, NamedTuple
 
 from mpqueue._model.forwarding.ledger import count_certain
@@ -139,6 +140,8 @@ class Baseline(NamedTuple):
     group: str = ""  # The name of the stream's Raft group, if it is known.
     # The number of undelivered messages that was reported in the same error as `reason`.
     missed: int = 0
+    # The Unix time at which the stream's newest consumer was created, whatever its subject filter.
+    newest_consumer: float = 0
 
     @property
     def findings(self) -> dict[str, Any]:
@@ -247,6 +250,11 @@ def filters_for(consumer: Any, subject: str) -> list[str]:
     config = consumer["config"]
     filters = config.get("filter_subjects") or [config.get("filter_subject") or ">"]
     return filters if stores_subject({"subjects": filters}, subject) else []
+
+
+def newest_consumer(listed: Any) -> float:
+    """Return the Unix time at which the newest of the `listed` consumers was created, or 0."""
+    return max((datetime.fromisoformat(each["created"]).timestamp() for each in listed), default=0)
 
 
 def read_progress(listed: Any, stream: Snapshot, before: Baseline) -> Consumers:
@@ -365,6 +373,8 @@ def remember_skips(before: Baseline, now: Consumers, stream: Snapshot) -> Consum
         old = _find_earlier(before, key, new)
         if (skip := _earlier_skip(old, new)) and _may_be_removed(skip, stream):
             skip = None  # Forget this range, because compare() already reports its removal.
+        if not old:
+            skip = _skip_before_widening(before, key, new, stream)
         missed = _count_missed(before, old, new, stream) - removed
         if missed > 0 and new.durable and new.deliveries and not (old and _has_restarted(old, new)):
             if old and stream.version >= _MODERN and _may_have_been_reset(old, new):
@@ -405,6 +415,22 @@ def without_resent(now: Consumers, seq: int) -> Consumers:
         key: each._replace(skip=()) if each.skip and Skip(*each.skip).after >= seq else each
         for key, each in now.items()
     }
+
+
+def _skip_before_widening(
+    before: Baseline, key: str, new: Progress, stream: Snapshot
+) -> Skip | None:
+    """Return the range that a consumer may have passed while its filter excluded the subject.
+
+    The last check did not find this consumer among those that receive the subject. If the consumer
+    already existed then, its filter has since been widened, and its ack floor proves nothing about
+    the subject's earlier messages.
+    """
+    is_newer = datetime.fromisoformat(key.split()[1]).timestamp() > before.newest_consumer
+    if is_newer or any(each.name == new.name for each in before.consumers.values()):
+        return None
+    passed = before.stored - stream.own_removed - max(0, before.last_seq - new.position)
+    return Skip(0, new.position, max(0, passed - new.deliveries) if new.durable else 0, 0)
 
 
 def _earlier_skip(old: Progress | None, new: Progress) -> Skip | None:

@@ -145,6 +145,7 @@ class DeliveryCheck:
             size_seq=stream.state.last_seq,
             stored=0 if snapshot.deleted is None else stream.stored,
             removed_end=snapshot.removed_end,
+            newest_consumer=consumers.newest_consumer(listed),
         )
 
     async def _has_same_history(self, before: Baseline, seq: int) -> bool:

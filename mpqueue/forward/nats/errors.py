@@ -53,7 +53,9 @@ def is_from_leader(info: Any) -> bool:
 
     A response from another replica may be out of date.
     """
-    if info["config"]["num_replicas"] == 1 or not (cluster := info.get("cluster")):
+    # A stream that is being scaled down reports one replica while it still has several.
+    cluster = info.get("cluster")
+    if not cluster or (info["config"]["num_replicas"] == 1 and not cluster.get("replicas")):
         return True
     # In a new stream, a replica can respond although it names another leader or is still taking
     # over. Only an established leader reports `leader_since`. Old servers never report that field,

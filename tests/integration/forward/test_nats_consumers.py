@@ -14,7 +14,8 @@ import mpqueue
 from brokers import Nats
 from clusters import nats_version
 from conftest import OpenQueue
-from mpqueue.forward import Forwarder, SinkRefused, open_sink
+from mpqueue.forward import Forwarder, SinkRefused, SinkUnavailable, open_sink
+from mpqueue.forward.nats.errors import check_leader
 from test_nats_removals import clustered, create_stream, nats, server
 
 pytestmark = pytest.mark.exhaustive
@@ -549,3 +550,46 @@ def test_a_subject_count_that_reflects_a_later_ack_causes_no_false_alarm(
     stream.sink._request = ack_meanwhile
     stream.check()
     assert acked
+
+
+@pytest.mark.parametrize("others", [2, 30])
+def test_a_widened_filter_does_not_turn_skipped_messages_into_acked_ones(
+    nats: Nats, open_queue: OpenQueue, others: int
+) -> None:
+    q, warnings = open_queue(), list[str]()
+
+    def forward() -> None:
+        sink = open_sink(nats.url, on_warning=warnings.append)
+        Forwarder(q, sink, retry_timeout=0).run(once=True)
+
+    async def read(js: Any, subject: str, number: int) -> None:
+        await js.add_consumer("mpq", durable_name="r", filter_subject=subject)
+        for _ in range(number):
+            await js.publish("mpq.mail.x", b"other")
+        reader = await js.pull_subscribe_bind("r", "mpq")
+        while (await js.consumer_info("mpq", "r")).num_pending:
+            for message in await reader.fetch(timeout=60):
+                await message.ack_sync(60)
+
+    create_stream(nats, retention="limits", subjects=["mpq.>", "other.>"])
+    q.put_many([b"x"] * 10)
+    forward()
+    nats.call(lambda js: read(js, "mpq.mail.>", others), timeout=60)
+    forward()
+    nats.call(lambda js: read(js, "mpq.>", 1), timeout=60)
+    q.put(b"x")
+    forward()
+    nats.call(lambda js: read(js, "mpq.>", 1), timeout=60)
+    forward()
+    warnings.clear()
+    nats.call(lambda js: js.purge_stream("mpq"))
+    # Many deliveries of other subjects hide how many of the queue's messages were skipped.
+    with pytest.raises(SinkRefused, match="missed") if others < 10 else contextlib.nullcontext():
+        forward()
+    assert others < 10 or any("cannot verify" in each for each in warnings)
+
+
+def test_a_stream_that_is_being_scaled_down_needs_a_leader() -> None:
+    info = {"config": {"num_replicas": 1}, "cluster": {"name": "c", "replicas": [{"name": "a"}]}}
+    with pytest.raises(SinkUnavailable, match="no leader"):
+        check_leader(info)
