@@ -12,6 +12,11 @@ from mpqueue.forward.redis.primary import rename_command
 from mpqueue.forward.redis.receipt import MODULUS, Receipt
 from mpqueue.forward.sink import IN_DOUBT, SinkRefused
 
+HIDDEN_SKIP = (
+    "cannot verify that the trimmed entries were read, because the server has restarted or failed "
+    "over since the last check; none was lost if readers trim only the entries that they have acked"
+)
+
 
 class Comparison(NamedTuple):
     """The changes to a stream since the last check, and the saved data that still applies."""
@@ -49,6 +54,17 @@ def compare(
         return Comparison(history, Receipt(), checked, moved, changed=True)
     changed = moved or (now.removed - known.removed) % MODULUS != 0
     return Comparison(history, known, checked, moved, changed)
+
+
+def may_hide_skip(since: Comparison, term: int, trimmed: int) -> bool:
+    """Return whether a restart or failover may hide that the groups skipped trimmed entries.
+
+    `term` is the server's current `History.term`, and the stream was trimmed up to the sequence
+    number `trimmed`. The entries are in doubt if no group had reached them at the last check.
+    """
+    positions = [each.position for each in since.history.groups.values()]
+    is_beyond = bool(positions) and max(since.checked, *positions) < trimmed
+    return is_beyond and since.history.term not in (0, term)
 
 
 def refusal(key: str, problem: str) -> SinkRefused:

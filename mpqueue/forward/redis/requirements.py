@@ -1,6 +1,10 @@
 """Decide from INFO and CONFIG GET whether a server is safe. This module performs no I/O."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
+
+from redis import exceptions as errors
 
 from mpqueue.forward.sink import SinkRefused
 
@@ -43,3 +47,13 @@ def weak_persistence(settings: dict[str, str], info: dict[str, Any]) -> tuple[st
     if settings.get("no-appendfsync-on-rewrite") == "yes":
         return "no-appendfsync-on-rewrite is yes", "no-appendfsync-on-rewrite no"
     return None
+
+
+@contextmanager
+def if_permitted() -> Iterator[None]:
+    """Ignore an error reply, except BUSY, which is temporary and does not mean "forbidden"."""
+    try:
+        yield
+    except errors.ResponseError as error:
+        if str(error).startswith("BUSY"):
+            raise

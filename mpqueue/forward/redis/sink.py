@@ -10,7 +10,7 @@ import re
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import Any
 
 from redis import exceptions as errors
@@ -48,13 +48,16 @@ from mpqueue.forward.redis.info import (
 from mpqueue.forward.redis.primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Primary, sink_error
 from mpqueue.forward.redis.receipt import MODULUS, OUTGROWN, Receipt
 from mpqueue.forward.redis.removals import (
+    HIDDEN_SKIP,
     Comparison,
     compare,
     describe_extent,
     describe_loss,
     describe_unconfirmed,
+    may_hide_skip,
     refusal,
 )
+from mpqueue.forward.redis.requirements import if_permitted
 from mpqueue.forward.sink import (
     ASYNC_FAILOVER,
     NO_RESPONSE,
@@ -241,7 +244,7 @@ class RedisStream(BaseSink):
             info = self._client.info("replication")
             target, connected = info.get("master_repl_offset", 0), info.get("connected_slaves", 0)
             expected = max(replicas.count(self._client, info), self._primary.replicas)
-            with _if_permitted():  # WAIT makes the replicas report their offsets at once.
+            with if_permitted():  # WAIT makes the replicas report their offsets at once.
                 self._client.wait(connected, 20)
             while True:
                 links = replicas.links(self._client.info("replication"))
@@ -374,6 +377,8 @@ class RedisStream(BaseSink):
         if suspect and self._acked(Doubt.UNREAD, describe_extent(unread)) != "skip":
             problem = describe_loss(self._key, unread, ambiguous, undone)
             raise refusal(self._key, problem)._with_offset(_offset(last_id_of(stream)))
+        if examined and not suspect and may_hide_skip(since, self._term, removed_until(stream)[0]):
+            self._options.on_warning(f"{self.name}: {HIDDEN_SKIP}")
         return groups, denied
 
     def _save_groups(
@@ -739,7 +744,7 @@ class RedisStream(BaseSink):
         old. Weak persistence causes only a warning.
         """
         settings: dict[str, str] = {}
-        with _if_permitted():
+        with if_permitted():
             for pattern in ("maxmemory*", "*append*", *_SIZE_LIMITS):
                 settings.update(self._client.config_get(pattern))
         self._body_max, self._size_setting = min(
@@ -747,7 +752,7 @@ class RedisStream(BaseSink):
             for name, default in _SIZE_LIMITS.items()
         )
         info = {}
-        with _if_permitted():
+        with if_permitted():
             info = self._client.info()  # Managed servers often forbid CONFIG but allow INFO.
         self._check_role(info)
         major = requirements.major_version(info)
@@ -783,16 +788,6 @@ class RedisStream(BaseSink):
                 f"{self.name}: {cause}, so a crash can lose many confirmed entries; run "
                 f"CONFIG SET {remedy}, and set retain for the queue"
             )
-
-
-@contextmanager
-def _if_permitted() -> Iterator[None]:
-    """Ignore an error reply, except BUSY, which is temporary and does not mean "forbidden"."""
-    try:
-        yield
-    except errors.ResponseError as error:
-        if str(error).startswith("BUSY"):
-            raise
 
 
 make = RedisStream

@@ -369,3 +369,14 @@ def test_a_deletion_that_a_group_has_passed_is_unknown(server: Any) -> None:
         [(_, entries)] = client.xreadgroup("A", "reader", {KEY: ">"})
         client.xack(KEY, "A", *dict(entries))
         assert (deployment.run_sink(None), deployment.unknown) == ("", True)
+
+
+@pytest.mark.parametrize("checked", [False, True])
+def test_a_restart_that_can_hide_a_skip_causes_a_warning(
+    server: Any, caplog: pytest.LogCaptureFixture, checked: bool
+) -> None:
+    with server.client() as client:
+        deployment = Deployment(server, client)
+        deployment.run("create A 0, process A 2" + ", process A 5" * checked)
+        assert not deployment.run("trim 7, process A 3, restart")
+    assert ("cannot verify that the trimmed entries were read" in caplog.text) != checked
