@@ -48,6 +48,18 @@ def try_sync(path: str | os.PathLike[str]) -> None:
             raise OSError(error.errno, error.strerror, os.fspath(path)) from None
 
 
+def overwrite(fd: int, offset: int, data: bytes) -> None:
+    """Write `data` at `offset` in a file that is open with O_APPEND."""
+    fcntl.fcntl(fd, fcntl.F_SETFL, 0)
+    try:
+        os.lseek(fd, offset, os.SEEK_SET)
+        rest = memoryview(data)
+        while rest:
+            rest = rest[os.write(fd, rest) :]
+    finally:
+        fcntl.fcntl(fd, fcntl.F_SETFL, os.O_APPEND)
+
+
 def peer_closed(fd: int) -> bool:
     """Return whether the other end of a pipe or a socket has been closed."""
     poller = select.poll()

@@ -11,9 +11,10 @@ with --acked skip, so that the sink does not report the same items again.
 import errno
 import os
 import stat
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import groupby
 from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
@@ -30,7 +31,7 @@ from mpqueue._util.paths import file_type
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import refuse_queue_file
 from mpqueue.forward.jsonl import line, offset_in, queue_in
-from mpqueue.forward.record import Record, Source
+from mpqueue.forward.record import Record, Source, Stored
 from mpqueue.forward.sink import (
     BaseSink,
     SinkChanged,
@@ -278,20 +279,30 @@ class LinesFile(BaseSink):
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
         self._require_unchanged()
+        self._already_stored = 0
         try:
             if (file := self._file) is None:
                 file = self._open_file(expects_new=True)
                 self._verify(file.position)
             if self._unsaved_omissions:
                 file._checkpoints.write_omissions(self._unsaved_omissions)
-            file.write(
-                (each.offset, line(self._queue, each, self._decrypted_from)) for each in batch
-            )
+            for is_stored, run in groupby(batch, lambda each: isinstance(each, Stored)):
+                if is_stored:
+                    file.skip(offsets := [each.offset for each in run])
+                    self._already_stored += len(offsets)
+                else:
+                    file.write((x.offset, line(self._queue, x, self._decrypted_from)) for x in run)
         except OSError as error:
             kind = SinkChanged if error.errno == errno.ESTALE and self._file else SinkUnavailable
             raise kind(str(error)) from error
         self._unsaved_omissions = ""
         return len(batch)
+
+    def _offsets_after_gap(self, first: Offset) -> Iterator[Offset]:
+        try:
+            return self._audit.survivors(first) if self._file else iter(())
+        except OSError as error:
+            raise SinkUnavailable(str(error)) from error
 
     def _require_unchanged(self) -> None:
         """Raise WriteConflict if the checkpoint file has changed since this sink last saw it.

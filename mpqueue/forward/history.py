@@ -6,7 +6,7 @@ forwarder's record of the positions that it has sent. See `_model.forwarding.led
 
 import heapq
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import groupby
+from itertools import chain, groupby
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -20,6 +20,7 @@ from mpqueue._model.offset import Offset
 from mpqueue.codecs.registry import decode_body
 from mpqueue.exceptions import CodecError
 from mpqueue.forward.record import Record, Stored
+from mpqueue.forward.sink import BaseSink
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import read_control
 from mpqueue.reader.files import read_meta
@@ -236,17 +237,26 @@ def missing_records(
 
 
 def with_placeholders(
-    records: Iterable[Record], ledger: Ledger, stored: Callable[[Offset], Iterable[Offset]]
+    records: Iterable[Record], ledger: Ledger, sink: BaseSink
 ) -> Iterator[Record]:
-    """Yield `records`, and a placeholder for each other missing record that the sink still has.
+    """Yield `records`, and a placeholder for each other missing record that `sink` still has.
 
-    `records` is the result of `missing_records()`, and `stored` is `BaseSink._offsets_after_gap`.
+    `records` is the result of `missing_records()`.
 
     A resend counts the records that it leaves out as lost, and removes them from the ledger. A
     placeholder keeps its record in the ledger, so the record is counted if the sink loses it later.
     """
-    until = offset_of(ledger.confirmed)
-    found = stored(offset_of(ledger.sink + 1)) if ledger.sink < ledger.confirmed else ()
+    after, end, records = ledger.sink, ledger.confirmed, iter(records)
+    # Searching all rotated files is slow, so do it only once the queue lacks a record.
+    for record in records if sink._is_file else ():
+        if ledger.between(after, (position := position_of(record.offset)) - 1):
+            records = chain([record], records)
+            break
+        after = position
+        yield record
+    until = offset_of(end)
+    is_missing = ledger.between(after, end) if sink._is_file else after < end
+    found = sink._offsets_after_gap(offset_of(after + 1)) if is_missing else ()
     sent = (each for each in found if each <= until and ledger.was_sent(position_of(each)))
     placeholders = (Stored(offset, b"", {}, 0) for offset in sent)
     # The merge is stable, so a record takes precedence over a placeholder with the same offset.

@@ -672,7 +672,7 @@ class Reconciler:
     def _resendable(self, ledger: Ledger) -> Iterator[Record]:
         latest = self._file.state.offered_time
         records = history.missing_records(self._queue, ledger, latest, self._note_undecodable)
-        return history.with_placeholders(records, ledger, self._sink._offsets_after_gap)
+        return history.with_placeholders(records, ledger, self._sink)
 
     def _require_resendable(self, after: Position) -> None:
         if not self._run.strict:
@@ -682,7 +682,7 @@ class Reconciler:
         change = self._diagnose(ledger.write_off())
         if (lost := change.lost - self._run.count_all(self._resendable(ledger))) > 0:
             exact = change.exact and not self.prober.questions.doubt
-            stored = history.with_placeholders((), ledger, self._sink._offsets_after_gap)
+            stored = history.with_placeholders((), ledger, self._sink)
             resendable = change.lost - lost - self._run.count_all(stored)
             error = SinkLost(self._describe_loss(lost, exact, resendable))
             raise error._with_offset(offset_of(after))

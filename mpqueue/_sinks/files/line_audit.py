@@ -21,15 +21,16 @@ ledger lists as sent. The forwarder saves the new receipt only after that search
 repeated if a crash interrupts it.
 """
 
+import errno
 import os
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Sequence
-from itertools import pairwise
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import pairwise, takewhile
 from operator import itemgetter
 from typing import BinaryIO
 
 from mpqueue import _native
-from mpqueue._model.forwarding.ledger import Kind, Span, offset_of
+from mpqueue._model.forwarding.ledger import Kind, Span, offset_of, position_of
 from mpqueue._sinks.files import line_files
 from mpqueue._sinks.files.checkpoint import Checkpoint
 from mpqueue._util.descriptors import stat_first
@@ -74,6 +75,9 @@ class Audit:
         self._path, self._position_of, self._sent = path, position_of, sent
         self.first = self.mtime = self.stamp = 0
         self.checking = False
+        # The positions that survivors() found in the current file, or None if another program may
+        # have changed that file since then.
+        self._survivors: Runs | None = None
         self.highest = confirmed
         self._scanned: tuple[int, Runs] | None = None
         self._checkpoint_inode = (0, 0)
@@ -119,6 +123,35 @@ class Audit:
                 spans = [span for span in spans if _count(found, *_seqs(span)) < span.records]
         return [gap for span in spans for gap in _gaps(found, *_seqs(span))]
 
+    def survivors(self, first: line_files.Position) -> Iterator[line_files.Position]:
+        """Return the positions of the entries in the files, in ascending order from `first`."""
+
+        def scan(file: BinaryIO) -> Runs:
+            found = map(position_of, filter(None, map(self._position_of, file)))
+            return _joined(sorted(_joined((each, each) for each in found)))
+
+        start, (current, *rotated) = position_of(first), line_files.names_of(self._path)
+        found = self._survivors = line_files.read(current, scan) or []
+        for name in rotated:
+            found = _joined(sorted(found + (line_files.read(name, scan) or [])))
+        return (offset_of(each) for a, b in found for each in range(max(a, start), b + 1))
+
+    def keep(self, positions: Sequence[line_files.Position], lines: int) -> int:
+        """Resume checking the entries at `positions`, which are results of survivors().
+
+        `lines` is the number of entries in the current file that are already being checked. Return
+        the new number. Raise OSError if another program has since removed one of the entries.
+        """
+        if self._survivors is None:
+            found = takewhile(lambda each: each <= positions[-1], self.survivors(positions[0]))
+            if set(positions).difference(found):
+                raise OSError(errno.ESTALE, "the file lost lines during a resend", self._path)
+        runs = self._survivors or []
+        kept = [each[1] for each in positions if _count(runs, at := position_of(each), at)]
+        if kept and not lines:
+            self.first = kept[0]
+        return lines + len(kept)
+
     def _scan(self, file: BinaryIO) -> tuple[int, Runs]:
         mtime = os.fstat(file.fileno()).st_mtime_ns
         runs = _joined((seq, seq) for _, seq in filter(None, map(self._position_of, file)))
@@ -133,7 +166,7 @@ class Audit:
         """
         # Reuse the scan that has_gap() has already checked for missing items. A new scan could
         # include a later change by another program, which would then be accepted without a check.
-        scanned, self._scanned = self._scanned, None
+        scanned, self._scanned, self._survivors = self._scanned, None, None
         self.mtime, runs = scanned or line_files.read(descriptor_link(fd), self._scan) or (0, [])
         self.first = runs[0][0] if runs else 0
         if saved and runs and self.first < _first_of(saved):

@@ -43,11 +43,10 @@ See `rotated_copies` for the checks that follow a rotation by another program.
 
 import contextlib
 import errno
-import fcntl
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Self
 
 from mpqueue import _native
@@ -267,6 +266,16 @@ class RotatingFile:
             last = position
         self._append(lines, last)
 
+    def skip(self, positions: Sequence[Position]) -> None:
+        """Advance `position` past entries that `Audit.survivors()` has found in the files."""
+        assert self._audit is not None
+        self._require_checkpoint()
+        last, self._resuming = self._position, False
+        self._follow()
+        self._require_position(last)
+        self._lines, self._position = self._audit.keep(positions, self._lines), positions[-1]
+        self._write_checkpoint()
+
     def _require_position(self, last: Position) -> None:
         """Raise OSError if the file has lost lines and no longer ends with the item `last`.
 
@@ -300,7 +309,9 @@ class RotatingFile:
             present, last = present + len(found), position
             entries.popleft()
         if matched:
-            self._overwrite(bytes(matched[:present]))
+            # The interrupted batch may not be on disk. Writing it again replaces any zeros that a
+            # power cut left, and ensures that the next flush includes it.
+            descriptors.overwrite(self._fd, self._size, bytes(matched[:present]))
             self._write_all(bytes(matched[present:]))
             if not rotated_copies.is_current(self.path, self._file):
                 self._warn_missed_rotation()
@@ -318,19 +329,6 @@ class RotatingFile:
             self._resuming = False
             self._write_checkpoint()
         return entries
-
-    def _overwrite(self, data: bytes) -> None:
-        """Write `data` over the bytes that follow the committed size.
-
-        An interrupted batch wrote this data, but it may not be on disk. Writing it again replaces
-        any zeros that a power cut left, and ensures that the next flush includes it.
-        """
-        fcntl.fcntl(self._fd, fcntl.F_SETFL, 0)
-        try:
-            os.lseek(self._fd, self._size, os.SEEK_SET)
-            self._write_all(data)
-        finally:
-            fcntl.fcntl(self._fd, fcntl.F_SETFL, os.O_APPEND)
 
     def _append(self, lines: list[bytes], last: Position) -> None:
         if not lines:

@@ -1,0 +1,85 @@
+"""A resend to a file counts only the items that neither the queue nor the files have."""
+
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+import mpqueue
+from conftest import OpenQueue
+from forward_rig import ForwardOnce, forward_once
+from mpqueue._sinks.files.rotating_file import RotatingFile
+
+__all__ = ["forward_once"]  # a fixture
+
+ITEMS = 200
+BODY = b"x" * 20_000  # The items fill several segments, and the queue frees some of them.
+
+
+def freed(q: mpqueue.Queue) -> list[int]:
+    """Return the sequence numbers of the items that the queue can no longer resend."""
+    with mpqueue.inspect(q.path) as view:
+        return sorted({*range(1, ITEMS)} - {each.seq for each in view.items(unacked_only=False)})
+
+
+@pytest.fixture
+def shell(tmp_path: Path) -> Callable[[str], object]:
+    (tmp_path / "o").mkdir()
+    return lambda command: subprocess.run(["sh", "-ec", command], cwd=tmp_path, check=True)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("code", "lost"), [(0, "0"), (5, "at most 1")])
+def test_intact_lines_are_not_counted_and_stay_checked(
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    shell: Callable[[str], object],
+    tmp_path: Path,
+    code: int,
+    lost: str,
+) -> None:
+    q, url = open_queue(segment_size=None), f"file:{tmp_path}/o/F"
+    for _ in range(ITEMS):
+        q.put(BODY * 5)
+    forward_once(url)
+    early, late = freed(q)[:2]
+    assert early == 1
+    shell(f"sed -i {late if code else ITEMS - 1}d o/F")
+    forward_once(url, code=7)
+    assert f" {lost} lost" in forward_once(url, "--acked", "resend", code=code)
+    assert " 0 resent, 0 lost" in forward_once(url)
+    shell(f"sed -i {early}d o/F")
+    assert f"1 item with sequence numbers from {early} to {early}" in forward_once(url, code=7)
+
+
+@pytest.mark.extended
+def test_rotated_files_that_survive_a_restore_are_not_counted(
+    open_queue: OpenQueue, forward_once: ForwardOnce, shell: Callable[[str], object], tmp_path: Path
+) -> None:
+    q, url = open_queue(), f"file:{tmp_path}/o/F?max_bytes=400000"
+    q.put(b"first")
+    forward_once(url)
+    shell("cp -a o backup")
+    q.put_many([BODY] * ITEMS, atomic=False)
+    forward_once(url)
+    shell("cp -a backup/. o")
+    assert freed(q) and " 0 lost" in forward_once(url, "--strict")
+
+
+@pytest.mark.extended
+def test_a_line_that_is_removed_during_the_resend_is_reported(
+    open_queue: OpenQueue, forward_once: ForwardOnce, shell: Callable[[str], object], tmp_path: Path
+) -> None:
+    def remove_and_skip(file: RotatingFile, positions: list[tuple[int, int]]) -> None:
+        patch.stop()
+        shell(f"sed -i {positions[1][1]}d o/F")
+        file.skip(positions)
+
+    url, patch = f"file:{tmp_path}/o/F", mock.patch.object(RotatingFile, "skip", remove_and_skip)
+    open_queue().put_many([BODY] * ITEMS, atomic=False)
+    forward_once(url)
+    shell(f"sed -i {ITEMS - 1}d o/F")
+    patch.start()
+    assert " 1 lost" in forward_once(url, "--acked", "resend", code=5)
