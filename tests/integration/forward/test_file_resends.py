@@ -50,7 +50,7 @@ def test_intact_lines_are_not_counted_and_stay_checked(
     forward_once(url, code=7)
     assert f" {lost} lost" in forward_once(url, "--acked", "resend", code=code)
     assert " 0 resent, 0 lost" in forward_once(url)
-    shell(f"sed -i {early}d o/F")
+    shell(f"sed {early}d o/F >edited; cat edited >o/F")  # A new inode would cause a full check.
     assert f"1 item with sequence numbers from {early} to {early}" in forward_once(url, code=7)
 
 
