@@ -212,10 +212,9 @@ _KILLED_WITH_A_BACKLOG = """
 import asyncio, os, sys, mpqueue, mpqueue.aio
 
 def process_some(items):
-    by_number = {item.seq: item for item in items}
-    by_number[1].__enter__()
-    by_number[2].value
-    by_number[3].nack(delay=0)
+    items[0].__enter__()
+    items[1].seq
+    items[2].nack(delay=0)
     os._exit(0)
 
 async def main():

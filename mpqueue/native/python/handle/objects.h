@@ -125,6 +125,7 @@ struct item_object {
     unsigned signals; /* how often SIGINT or SIGTERM had been handled when the item was delivered */
     char settled;
     char started; /* the application has read the item's content or entered its `with` block */
+    char used; /* the application has started the item, or has read its `id` or `seq` */
     char waiting; /* the stored attempt count omits this delivery; see item_note_waiting() */
     /* Set if a `with` block must not ack the item. The application has called extend_lease(0), or
      * has tried to nack, release, requeue or dead-letter the item, perhaps without success. */

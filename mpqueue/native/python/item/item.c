@@ -148,7 +148,8 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->settled = peeked;
     self->acked = self->ack_refused = self->lost = self->single = 0;
     self->ext = self->headers = self->on_drop = self->outputs = self->read_id = nullptr;
-    self->rejected = self->started = self->waiting = self->refusals = self->uses_role = 0;
+    self->rejected = self->started = self->refusals = self->uses_role = 0;
+    self->used = self->waiting = 0;
     self->blocks = 0;
     self->entered = (struct block_events){.interrupts = interrupts_count(), .puts = puts_started};
     self->signals = atomic_load(&signals_handled);
@@ -345,9 +346,16 @@ static PyObject *item_get_body(PyObject *object, void *Py_UNUSED(closure))
     return Py_NewRef(self->body);
 }
 
+static PyObject *item_get_seq(PyObject *object, void *Py_UNUSED(closure))
+{
+    item_note_use((struct item_object *)object);
+    return PyLong_FromUnsignedLongLong(((struct item_object *)object)->seq);
+}
+
 static PyObject *item_get_id(PyObject *object, void *Py_UNUSED(closure))
 {
     struct item_object *self = (struct item_object *)object;
+    item_note_use(self);
     uint64_t epoch = self->epoch, seq = self->origin_seq;
     const uint8_t *uuid = mpq_item_uuid(self->role->handle->queue, epoch);
     size_t length;
@@ -657,8 +665,6 @@ static PyMethodDef item_methods[] = {
 };
 
 static PyMemberDef item_members[] = {
-    {"seq", Py_T_ULONGLONG, offsetof(struct item_object, seq), Py_READONLY,
-     "The item's sequence number. It changes if requeue() or compaction moves the item."},
     {"_epoch", Py_T_ULONGLONG, offsetof(struct item_object, epoch), Py_READONLY,
      "The epoch in which the item's current frame was written."},
     {"attempts", Py_T_UINT, offsetof(struct item_object, attempts), Py_READONLY,
@@ -687,6 +693,8 @@ static PyGetSetDef item_attributes[] = {
      "Without a codec, this is the same as `body`. With a codec, the body is decoded on\n"
      "first access, which can raise `CodecError`.",
      nullptr},
+    {"seq", item_get_seq, nullptr,
+     "The item's sequence number. It changes if requeue() or compaction moves the item.", nullptr},
     {"id", item_get_id, nullptr,
      "A unique string that stays the same when the item is redelivered or moved.\n\n"
      "Its format is ``uuid:epoch:seq``.",

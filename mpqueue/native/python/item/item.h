@@ -33,14 +33,22 @@ void items_inherit_role(struct role *role);
 /* Decodes and caches the value of a TypedItem unless it is already cached. */
 int typed_decode(struct typed_object *typed);
 
+/* Records that the application may be working on the item, so that a crash counts as an attempt.
+ * Reading the item's ID is enough, because a job can look up its data by that ID. */
+static inline void item_note_use(struct item_object *item)
+{
+    item->used = 1;
+    if (UNLIKELY(item->waiting))
+        item_end_waiting(item);
+}
+
 /* Records that the application is reading the item, or entering its `with` block. */
 static inline void item_start(struct item_object *item, bool entering)
 {
     if (!item->started)
         item->entered.puts = puts_started;
     item->started = 1;
-    if (UNLIKELY(item->waiting))
-        item_end_waiting(item);
+    item_note_use(item);
     if (UNLIKELY(item->ext))
         retry_read_record(item, entering);
 }

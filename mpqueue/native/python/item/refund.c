@@ -64,7 +64,7 @@ static void set_started(const struct item_object *item, bool started)
 PyObject *item_note_waiting(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct item_object *self = (struct item_object *)object;
-    if (!self->started) {
+    if (!self->used) {
         self->waiting = 1;
         set_started(self, false);
     }

@@ -16,7 +16,7 @@ void items_refund(struct handle *handle);
 
 PyObject *item_count_attempt(PyObject *object, PyObject *ignored);
 PyObject *item_refund_attempt(PyObject *object, PyObject *ignored);
-/* Implements Item._note_waiting(). If the processing of the item has not started, a crash does not
+/* Implements Item._note_waiting(). If the application has not used the item yet, a crash does not
  * count as an attempt until item_end_waiting() is called. */
 PyObject *item_note_waiting(PyObject *object, PyObject *ignored);
 void item_end_waiting(struct item_object *item);
