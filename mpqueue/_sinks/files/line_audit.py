@@ -25,7 +25,7 @@ import errno
 import os
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import pairwise, takewhile
+from itertools import chain, pairwise
 from operator import itemgetter
 from typing import BinaryIO
 
@@ -75,9 +75,9 @@ class Audit:
         self._path, self._position_of, self._sent = path, position_of, sent
         self.first = self.mtime = self.stamp = 0
         self.checking = False
-        # The positions that survivors() found in the current file, or None if another program may
-        # have changed that file since then.
-        self._survivors: Runs | None = None
+        # The positions that the last search found in the current file and in all files, or None if
+        # another program may have changed the current file since then.
+        self._survivors: tuple[Runs, Runs] | None = None
         self.highest = confirmed
         self._scanned: tuple[int, Runs] | None = None
         self._checkpoint_inode = (0, 0)
@@ -125,32 +125,28 @@ class Audit:
 
     def survivors(self, first: line_files.Position) -> Iterator[line_files.Position]:
         """Return the positions of the entries in the files, in ascending order from `first`."""
+        start, (_, found) = position_of(first), self._search()
+        return (offset_of(each) for a, b in found for each in range(max(a, start), b + 1))
 
+    def count_survivors(self, positions: Sequence[line_files.Position]) -> int:
+        """Return how many of `positions`, which come from survivors(), are in the current file.
+
+        Raise OSError if another program has since removed one of those entries from the files.
+        """
+        current, found = self._survivors or self._search()
+        wanted = list(map(position_of, positions))
+        if not all(_count(found, each, each) for each in wanted):
+            raise OSError(errno.ESTALE, "the file lost lines during a resend", self._path)
+        return sum(_count(current, each, each) for each in wanted)
+
+    def _search(self) -> tuple[Runs, Runs]:
         def scan(file: BinaryIO) -> Runs:
             found = map(position_of, filter(None, map(self._position_of, file)))
             return _joined(sorted(_joined((each, each) for each in found)))
 
-        start, (current, *rotated) = position_of(first), line_files.names_of(self._path)
-        found = self._survivors = line_files.read(current, scan) or []
-        for name in rotated:
-            found = _joined(sorted(found + (line_files.read(name, scan) or [])))
-        return (offset_of(each) for a, b in found for each in range(max(a, start), b + 1))
-
-    def keep(self, positions: Sequence[line_files.Position], lines: int) -> int:
-        """Resume checking the entries at `positions`, which are results of survivors().
-
-        `lines` is the number of entries in the current file that are already being checked. Return
-        the new number. Raise OSError if another program has since removed one of the entries.
-        """
-        if self._survivors is None:
-            found = takewhile(lambda each: each <= positions[-1], self.survivors(positions[0]))
-            if set(positions).difference(found):
-                raise OSError(errno.ESTALE, "the file lost lines during a resend", self._path)
-        runs = self._survivors or []
-        kept = [each[1] for each in positions if _count(runs, at := position_of(each), at)]
-        if kept and not lines:
-            self.first = kept[0]
-        return lines + len(kept)
+        files = [line_files.read(name, scan) or [] for name in line_files.names_of(self._path)]
+        self._survivors = files[0], _joined(sorted(chain.from_iterable(files)))
+        return self._survivors
 
     def _scan(self, file: BinaryIO) -> tuple[int, Runs]:
         mtime = os.fstat(file.fileno()).st_mtime_ns
@@ -216,7 +212,7 @@ class Audit:
             # does not set `end`.
             if name == self._path or scanned[0] >= saved.mtime:
                 end = max(end, min(until, runs[-1][1]))
-            if not self._lacks(found, first, end or until, saved):
+            if not self._lacks(found, first, end or until, saved, name == self._path):
                 return False
         return end > 0
 
@@ -246,11 +242,13 @@ class Audit:
         for _ in range(2):  # Search twice, in case a copy is renamed or compressed meanwhile.
             yield from line_files.names_of(self._path)[1:]
 
-    def _lacks(self, found: Runs, first: int, end: int, saved: Checkpoint) -> bool:
+    def _lacks(
+        self, found: Runs, first: int, end: int, saved: Checkpoint, is_current: bool
+    ) -> bool:
         """Return whether an entry that was written is missing from the ranges in `found`.
 
         Only the sequence numbers from `first` to `end` are checked. `saved` is the file's
-        checkpoint.
+        checkpoint. `is_current` is true if `found` comes only from the current file.
         """
         # Decide from the checkpoint's count of entries if possible. The ledger is less exact,
         # because it can list items that the operator skipped, and only summarizes old items.
@@ -260,7 +258,10 @@ class Audit:
         # none is missing. If there are fewer than 3 sequence numbers after `end`, some are missing.
         # Otherwise, look for each item that the ledger lists.
         others = saved.lines - _count(found, first, end)
-        if others <= _count(self._expected(end + 1, saved.seq), 0, saved.seq):
+        # After a resend, an older file can have more entries in this range than the checkpoint
+        # counts. That surplus could hide missing entries, so the count proves nothing then.
+        has_surplus = others < 0 and not is_current
+        if not has_surplus and others <= _count(self._expected(end + 1, saved.seq), 0, saved.seq):
             return False
         if others > saved.seq - end:
             return True

@@ -273,7 +273,8 @@ class RotatingFile:
         last, self._resuming = self._position, False
         self._follow()
         self._require_position(last)
-        self._lines, self._position = self._audit.keep(positions, self._lines), positions[-1]
+        self._lines += self._audit.count_survivors(positions)
+        self._position = positions[-1]
         self._write_checkpoint()
 
     def _require_position(self, last: Position) -> None:

@@ -83,3 +83,38 @@ def test_a_line_that_is_removed_during_the_resend_is_reported(
     shell(f"sed -i {ITEMS - 1}d o/F")
     patch.start()
     assert " 1 lost" in forward_once(url, "--acked", "resend", code=5)
+
+
+@pytest.mark.extended
+def test_lines_that_a_later_batch_of_the_resend_expects_are_checked_too(
+    open_queue: OpenQueue, forward_once: ForwardOnce, shell: Callable[[str], object], tmp_path: Path
+) -> None:
+    def remove_and_skip(file: RotatingFile, positions: list[tuple[int, int]]) -> None:
+        patch.stop()
+        shell(f"sed {positions[-1][1] + 5}d o/F >edited; cat edited >o/F")
+        file.skip(positions)
+
+    url, patch = f"file:{tmp_path}/o/F", mock.patch.object(RotatingFile, "skip", remove_and_skip)
+    open_queue().put_many([BODY] * ITEMS, atomic=False)
+    forward_once(url)
+    shell(f"sed -i {ITEMS - 1}d o/F")
+    patch.start()
+    assert " 1 lost" in forward_once(url, "--acked", "resend", "--batch", 10, code=5)
+
+
+@pytest.mark.extended
+def test_a_rotated_file_does_not_hide_a_gap_after_a_resend(
+    open_queue: OpenQueue, forward_once: ForwardOnce, shell: Callable[[str], object], tmp_path: Path
+) -> None:
+    q, url = open_queue(), f"file:{tmp_path}/o/F"
+    q.put_many([BODY] * (ITEMS - 3), atomic=False)
+    forward_once(url)
+    shell("mv o/F o/F.1")
+    q.put_many([BODY] * 3)
+    forward_once(url)
+    shell("sed -i 2d o/F")
+    forward_once(url, "--acked", "resend")
+    q.put_many([b"new"] * 5)
+    forward_once(url)
+    shell("{ head -n -3 o/F; tail -n 2 o/F; } >edited; cat edited >o/F")
+    assert f"from {ITEMS + 3} to {ITEMS + 3}" in forward_once(url, code=7)
