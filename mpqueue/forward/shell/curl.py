@@ -20,7 +20,7 @@ from mpqueue.forward.shell.syntax import Node
 
 # Matches the word `curl` anywhere in a command, because a wrapper such as `sudo` may precede it.
 _CURL = re.compile(r'(?:^|[ /])"?curl"? ')
-_OTHER_PROTOCOL = re.compile(r"(?!https?:|socks)\w+://")  # A SOCKS URL names a proxy.
+_OTHER_PROTOCOL = re.compile(r"(?i)(?!https?:|socks)\w+://")  # A SOCKS URL names a proxy.
 # Matches data from stdin, a file or a command, as in `-d @-`, `-F file=@batch` or `-d "$(cat)"`.
 _READ_DATA = re.compile(r"^[\w-]*@|^[^=]+=[@<]|@-$|\$\((?!date|hostname)|\$\{?[@*1-9]")
 # Matches the option letters in a word such as `-fsSL`. The letters in the brackets take a value
@@ -41,10 +41,12 @@ _ROLES = {
 _TAKES_VALUE = "data", "upload", "output", "write-out", "setting", "retry"
 _REPEATS = re.compile(r"\b(?:xargs|parallel) | -exec(?:dir)? ")
 _STATUS_FORMAT = re.compile(r"%\{(?:http|response)_code\}(?:\\n)?")
-# Matches a grep command whose pattern can match only a 2xx status, such as `^2` or `204`.
+# Matches a grep command that accepts only a line that begins with a 2xx status.
 _REQUIRES_2XX = re.compile(
-    rf"""{ASSIGNED}(?:\S*/)?grep(?: -[qx]+)* (["']?)(?:\^2[\d.]*\$?|2[\d.]{{2}})\1\s*"""
+    rf"""{ASSIGNED}(?:\S*/)?grep(?: -q)? (?:(["']?)\^2[\d.]*\$?\1|-q?xq? (["']?)2[\d.]{{2}}\2)\s*"""
 )
+_URL = re.compile(r"(?i)https?:|\$|\w[\w.-]*(?::\d+)?/")  # curl does not require a scheme.
+_URL_GLOB = re.compile(r"(?<!\$)\{[^}]*,|\[\w+-\w+(?::\d+)?\]")  # As in {a,b} or [1-9].
 _STDIN = "-", ".", "/dev/stdin"
 
 
@@ -128,7 +130,7 @@ def _tests_status(script: Node, curl: Node, words: list[str]) -> bool:
     options = dict(_options(words))
     if _has_several_urls(words) or _REPEATS.search(curl.text):
         return False
-    if options.get("output", "-") in ("-", "/dev/stdout"):
+    if re.match(r"-$|/dev/(?!null$)", options.get("output", "-")):
         return False  # A line of the response's body could match the pattern.
     return bool(_STATUS_FORMAT.fullmatch(options.get("write-out", ""))) and any(
         node.kind == "|" and node.parts[0] is curl and _REQUIRES_2XX.fullmatch(node.parts[1].source)
@@ -138,12 +140,15 @@ def _tests_status(script: Node, curl: Node, words: list[str]) -> bool:
 
 def _has_several_urls(words: list[str]) -> bool:
     values = {value for name, value in _options(words) if name in _TAKES_VALUE}
-    return sum(x not in values and x.startswith(("http:", "https:", "$")) for x in words) > 1
+    urls = [word for word in words[1:] if word not in values and _URL.match(word)]
+    return len(urls) > 1 or any(map(_URL_GLOB.search, urls))
 
 
 def _reports_failure(script: Node, curl: Node, words: list[str]) -> bool:
     """Return whether an HTTP error or a redirect in the command `curl` makes the script fail."""
     options = dict(_options(words))
+    if options.keys() & {"next", ":", "no-fail", "no-location"}:  # These undo other options.
+        return False
     if "location" in options and options.get("max-redirs") != "0":
         return False
     covers_all_urls = "fail-early" in options or not _has_several_urls(words)

@@ -101,7 +101,9 @@ def address(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         f"curl {STATUS} -d @- URL | grep -qx '2..'",
         f"curl {STATUS} -d @- URL | grep -q 2",
         f"curl {STATUS} -d @- URL | grep -vq ^5",
-        f"sed s/a/a/ | curl {STATUS} -d @- URL | grep 200 ",
+        f"sed s/a/a/ | curl {STATUS} -d @- URL | grep -x 200 ",
+        "curl -o /dev/fd/1 -w %{http_code} -d @- URL | grep -q ^2",
+        f"curl {REMEDY} --no-fail -d @- URL",
         "curl -w %{http_code} -d @- URL | grep -q ^2",
         "curl -o /dev/null -w %{size_download} -d @- URL | grep -q ^2",
         "curl -i -d @- URL | grep -q HTTP",
@@ -144,6 +146,11 @@ def test_a_command_is_refused_exactly_if_curl_can_lose_the_batch(
         (f"xargs -I@@ curl {STATUS} -d @@ URL | grep -q ^2", REMEDY),
         (f"curl {STATUS} -d @- http://a http://b | grep -q ^2", REMEDY),
         (f"cat >f; {{ curl {STATUS} -d @f A; curl {STATUS} -d @f B; }} | grep -q ^2", REMEDY),
+        (f"curl {REMEDY} -d @- one/items two:80/items", "--fail-early"),
+        (f"curl {REMEDY} -d @- 'http://host/{{a,b}}'", "--fail-early"),
+        (f"curl {REMEDY} --fail-early URL --next -d @- URL", REMEDY),
+        (f"curl {STATUS} -D - -d @- URL | grep -q 202", REMEDY),  # It matches the Date header.
+        ("curl -d @- HTTP://host", REMEDY),
         ("curl -fL --post301 --post302 -d @- URL", REMEDY),  # It could reach a login page.
         (f"curl {REMEDY} --retry 3 -T - URL", "Remove '--retry'"),
         (f"curl {STATUS} -d @- URL | grep -q ^2 || [ $? = 1 ]", "although 'curl' has failed"),
