@@ -270,13 +270,14 @@ def test_an_item_that_get_did_not_finish_is_not_stored(last: bytes, stored: list
     assert (put.returncode, bodies("b")) == (2 if last else 0, stored)
 
 
-def test_put_splits_binary_input_only_on_request() -> None:
-    data = b"\x1f\x8b\0one\ntwo\nthree"
-    refused = run_cli("put", "a", stdin=data)
-    assert (refused.returncode, bodies("a")) == (2, [])
-    assert b"--file /dev/stdin" in refused.stderr
-    assert run_cli("put", "b", "--file", "/dev/stdin", stdin=data).returncode == 0
-    assert bodies("b") == [data]
-    assert run_cli("put", "a", "--lines", stdin=data).returncode == 0
-    assert pipe("get a -n all | put c") == 0
-    assert bodies("c") == data.split(b"\n")
+def test_put_splits_a_binary_file_only_on_request() -> None:
+    def put(arguments: str) -> int:
+        return forked.shell(f"{shlex.join(MPQUEUE)} put {arguments} <data").returncode
+
+    Path("data").write_bytes(data := b"\x1f\x8b\0one\ntwo\nthree")
+    assert (put("a"), bodies("a")) == (2, [])
+    assert (put("b --file /dev/stdin"), bodies("b")) == (0, [data])
+    assert (put("c --lines"), bodies("c")) == (0, data.split(b"\n"))
+    # A pipe may carry items that `get` has already acked, so its data must not be refused.
+    assert b"warning: the binary input" in run_cli("put", "d", stdin=data).stderr
+    assert bodies("d") == data.split(b"\n")

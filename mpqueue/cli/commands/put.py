@@ -285,8 +285,8 @@ def run(args: argparse.Namespace) -> int:
                     raise exit_codes.UsageError(f"the next item {pipe_format.OWN_ITEM}")
                 if stdin is not None and args.key_file is None:
                     pipe_format.refuse_decrypted(stdin)
-                if args.format is None and not writer.accepted:
-                    _refuse_binary(entries)
+                if stdin is not None and args.format is None and not writer.accepted:
+                    _check_binary(stdin, entries)
                 writer.put(entries)
                 stdin_pipe.flush_before_ack(stdin, queue)
         except BaseException as error:
@@ -317,13 +317,16 @@ def run(args: argparse.Namespace) -> int:
     return exit_codes.OK
 
 
-def _refuse_binary(entries: Sequence[framing.Entry]) -> None:
-    """Raise UsageError if `entries` are parts of a binary file that was split at its newlines."""
+def _check_binary(stdin: int, entries: Sequence[framing.Entry]) -> None:
+    """Raise UsageError if `entries` are parts of a binary file that was split at its newlines.
+
+    If stdin is not a regular file, only warn, because it may carry the only copy of its data.
+    """
     if len(entries) > 1 and format_of(b"\n".join(entry.body for entry in entries)) == "raw":
-        raise exit_codes.UsageError(
-            "the input is binary data, which would be split into one item per line; pass "
-            "--file /dev/stdin to put it as one item, or --lines to split it anyway"
-        )
+        remedy = "pass --file /dev/stdin to put it as one item, or --lines to confirm the split"
+        if stat.S_ISREG(os.fstat(stdin).st_mode):
+            raise exit_codes.UsageError(f"the binary input would be split into lines; {remedy}")
+        output.report(f"warning: the binary input is being split into lines; {remedy}")
 
 
 def _is_deadlocked(queue: mpqueue.Queue, progress: int) -> bool:
