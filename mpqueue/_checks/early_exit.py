@@ -148,15 +148,18 @@ def _copies(
 
     Such a statement does no work, so the uses of its variables count instead. A statement is
     omitted if code after the block can read those variables, because that code may do the work.
+    It is also omitted if an `except` clause covers it, because an error can reveal a sentinel.
     """
     hidden = {node for each in (block, *closures) for node in ast.walk(each)}
     visible = {name.id for name in _reads(tree) if name not in hidden}
     declarations = (x for x in ast.walk(tree) if isinstance(x, ast.Global | ast.Nonlocal))
     visible.update(name for each in declarations for name in each.names)
+    guarded = (x.body for x in ast.walk(block) if isinstance(x, ast.Try) and x.handlers)
+    tested = {node for body in guarded for each in body for node in ast.walk(each)}
     return [
         node
         for node in ast.walk(block)
-        if isinstance(node, ast.Assign) and _is_content(node.value, names)
+        if isinstance(node, ast.Assign) and node not in tested and _is_content(node.value, names)
         if (assigned := _assigned_by(node)) and not assigned & visible
     ]
 

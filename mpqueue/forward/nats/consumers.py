@@ -373,14 +373,14 @@ def remember_skips(before: Baseline, now: Consumers, stream: Snapshot) -> Consum
         old = _find_earlier(before, key, new)
         if (skip := _earlier_skip(old, new)) and _may_be_removed(skip, stream):
             skip = None  # Forget this range, because compare() already reports its removal.
-        if not old:
-            skip = _skip_before_widening(before, key, new, stream)
         missed = _count_missed(before, old, new, stream) - removed
         if missed > 0 and new.durable and new.deliveries and not (old and _has_restarted(old, new)):
             if old and stream.version >= _MODERN and _may_have_been_reset(old, new):
                 missed = 0
             skip = skip or Skip(old.position if old else 0, 0, 0, 0)
             skip = skip._replace(last=max(skip.last, new.position), missed=skip.missed + missed)
+        if not (old or skip):
+            skip = _skip_before_widening(before, key, new, stream)
         if skip and (stored := stream.stored_between(skip.after, skip.last)) > 0:
             result[key] = new._replace(skip=skip._replace(stored=stored))
     return result
@@ -426,7 +426,7 @@ def _skip_before_widening(
     already existed then, its filter has since been widened, and its ack floor proves nothing about
     the subject's earlier messages.
     """
-    is_newer = datetime.fromisoformat(key.split()[1]).timestamp() > before.newest_consumer
+    is_newer = datetime.fromisoformat(key.split(" ")[1]).timestamp() > before.newest_consumer
     if is_newer or any(each.name == new.name for each in before.consumers.values()):
         return None
     passed = before.stored - stream.own_removed - max(0, before.last_seq - new.position)

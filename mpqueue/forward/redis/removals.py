@@ -14,7 +14,7 @@ from mpqueue.forward.sink import IN_DOUBT, SinkRefused
 
 HIDDEN_SKIP = (
     "cannot verify that the trimmed entries were read, because the server has restarted or failed "
-    "over since the last check; none was lost if readers trim only the entries that they have acked"
+    "over since the last check; no entry was lost, provided that readers trim only acked entries"
 )
 
 

@@ -55,6 +55,7 @@ ALLOWED = [
     FOR + "job = item.value\n  work(job)\n  if stop(): break\n  print(job)",
     FOR + "job = item.value\n  if job is None: break\n  work(job)\n if stop(): break",
     "work(0); c.take()\n" + FOR + "job = item.value\n  if c: break\n  print(job)\nwork(job)",
+    FOR + "try: job = item.value[0]\n  except IndexError: break\n  work(job)\n if stop(): break",
     "global job\n" + FOR + "job = item.value\n  work(0)\n  if stop(): break\n  print(job)",
     "def run(): work(job)\n" + FOR + "job = item.value\n  run()\n  if stop(): break\n  print(job)",
     "d = {}\n" + FOR + "d[0] = item.value\n  work(d)\n  if stop(): break\n  print(item.value)",
