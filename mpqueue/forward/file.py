@@ -109,6 +109,9 @@ class LinesFile(BaseSink):
         self._is_backup, self._unsaved_omissions = self._queue != source.uuid, ""
         self._decrypted_from = source.decrypted_from
         self._acked = source.acked
+        # The last sequence number that a backup knows to be written, in its first run after a
+        # restore.
+        self._backup_end = (source.confirmed or (0, 0))[1] if source.from_backup else None
         self.receipt = max(source.receipt, ~source.receipt)
         self._found_every_record = False
         self._has_history = bool(source.receipt and source.confirmed)
@@ -258,6 +261,23 @@ class LinesFile(BaseSink):
                 self._file.start_over()
         self.receipt = skipped * _IDENTITIES + self._audit.identity
 
+    def _verify_since_backup(self, position: Offset | None) -> None:
+        """Require --acked if the file has lost lines that were written after the queue's backup.
+
+        Only the checkpoint knows of those lines, because the restored ledger does not list them.
+        """
+        if self._count_after_receipt() and (position or (0, 0))[1] < self._audit.highest:
+            if self._ask()[0] is None:
+                raise SinkRefused(
+                    "the file has lost lines that the original queue wrote after the backup was "
+                    "taken. Restore those lines, pass --acked resend to count them as lost, or "
+                    "pass --acked skip if a reader has saved them"
+                )
+            self._backup_end = None
+
+    def _count_after_receipt(self) -> int:
+        return 0 if self._backup_end is None else max(0, self._audit.highest - self._backup_end)
+
     def last_offset(self) -> Offset | None:
         """Implement `Sink.last_offset`."""
         try:
@@ -272,6 +292,7 @@ class LinesFile(BaseSink):
                 changed = SinkChanged("the file was restored or replaced")
                 raise changed._with_offset(self._file.position)
             self._verify(self._file.position)
+            self._verify_since_backup(self._file.position)
         except OSError as error:
             raise SinkUnavailable(str(error)) from error
         return self._file.position

@@ -657,6 +657,10 @@ class LogWriter(Forwarder):
                 return None
             self.lost_is_exact = False
         if found >= end:
+            self._warn(
+                f"{self._file.name}: the log was replaced by a file that has the last record but "
+                "not the first line; any lines that were removed from it are not counted as lost"
+            )
             return last
         return self._resume_after(found, "the log was replaced, and no rotated copy is next to it")
 

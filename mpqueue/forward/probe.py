@@ -589,7 +589,10 @@ class Prober:
             verify = partial(history.verified_until, self._queue, self._ledger)
             records = self._records_between(0, self._ledger.confirmed)
             self._require_resendable(max(after, rewind(verify, records)))
-        if self.originals and doubt is not Doubt.FORMER_PRIMARY:
+        # A file's checkpoint keeps the evidence of the original's later records, so a file sink
+        # needs no `Watch` for them until they are to be counted as lost.
+        is_pending = self._sink._shared_with_backups and choice != "resend"
+        if self.originals and doubt is not Doubt.FORMER_PRIMARY and not is_pending:
             self.originals.note_doubt(uuid, name, self._sink._count_after_receipt(), choice)
         if choice:
             self._run.on_choice(self._sink_problem)

@@ -148,6 +148,16 @@ def has_dropped(summary: int) -> bool:
     return bool(_SUMMARY.unpack(summary.to_bytes(_SUMMARY.size))[1])
 
 
+def has_rewritten(summary: int, listing: bytes) -> bool:
+    """Return whether a partition got a new file after `summary` was made, as TRUNCATE gives it.
+
+    A partition's first file has the same OID as the partition itself.
+    """
+    highest = _SUMMARY.unpack(summary.to_bytes(_SUMMARY.size))[0]
+    oids = (map(int, line.split()[:2]) for line in listing.splitlines())
+    return any(table != file > highest for table, file in oids)
+
+
 def has_added(before: int, summary: int) -> bool:
     """Return whether a partition was added between two checks.
 

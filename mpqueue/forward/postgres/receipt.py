@@ -21,7 +21,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from mpqueue import _native
-from mpqueue.forward.postgres.partitions import compare_partitions, has_added
+from mpqueue.forward.postgres.partitions import compare_partitions, has_added, has_rewritten
 
 ROWS_LIMIT = 1 << 20
 """The most rows that the sink counts. Any count that a receipt stores is below this limit."""
@@ -81,6 +81,7 @@ def renew(
     timeline: int = 0,
     count_rows: Callable[[list[int] | None, int], int] = lambda partitions, until: 0,
     incomplete: Callable[[int], object] = lambda highest: None,
+    from_backup: bool = False,
 ) -> tuple[int, bool]:
     """Return a new receipt, and whether unprocessed rows may have been lost since `previous`.
 
@@ -94,6 +95,7 @@ def renew(
         count_rows: Counts the queue's rows in the partitions with the given OIDs, up to the given
             sequence number. None in place of the OIDs selects the default partitions.
         incomplete: Reports whether a hash partition is missing. See `compare_partitions()`.
+        from_backup: Whether `previous` comes from a backup of the queue.
     """
     saved, table = Receipt.unpack(previous), _native.xxh64(identity) >> 32 or 1
     if foreign := saved.table != table:
@@ -118,6 +120,9 @@ def renew(
     partitions, replaced = compare_partitions(
         saved.partitions, listing, drained, used, has_copies, incomplete
     )
+    # A new partition is normally checked before it receives rows, so an earlier TRUNCATE is
+    # harmless. After a backup, however, the original queue may have written to it.
+    replaced |= bool(from_backup and advance) and has_rewritten(saved.partitions, listing)
     counts = seq % _SEQ_MODULUS, min(rows, ROWS_LIMIT - 1), not empty
     receipt = Receipt(table, *counts, min(timeline, 0xFFFF), partitions)
     return receipt.pack(), bool(previous) and (foreign or replaced)

@@ -282,7 +282,7 @@ class PostgresTables(BaseSink):
         self._source_name, self.receipt, self._acked = source.name, source.receipt, source.acked
         self._decrypted, self._in_doubt = bool(source.decrypted_from), source.in_doubt
         self._has_sent, self._heartbeat = source.confirmed is not None, source.heartbeat
-        self._count_sent = source.count_possible
+        self._count_sent, self._from_backup = source.count_possible, source.from_backup
         self._noted |= json.loads(source.notes or "{}")
         prefix = f"mpqueue forward {(source.origin_uuid or source.uuid)[-12:]}"
         with concealing(self._url), self._errors(hidden=self._server_options):
@@ -381,7 +381,7 @@ class PostgresTables(BaseSink):
         )
         identity = self._table + repair + self._server.cluster.encode()
         timeline, empty = read_timeline(self._session), oldest is None
-        checks = self._count_rows, partial(find_incomplete, self._session)
+        checks = self._count_rows, partial(find_incomplete, self._session), self._from_backup
         receipt, changed = renew(self.receipt, identity, listing, last[1], empty, timeline, *checks)
         cluster = self._server.cluster
         noted, known = self._noted.get("postgres", ("", 0))

@@ -276,7 +276,8 @@ class Primary:
                 raise SinkUnavailable(
                     f"an interrupted slot migration has left the stream on {host}:{port}; on that "
                     f"node, run CLUSTER SETSLOT {key_slot(key.encode())} NODE with the ID of the "
-                    "slot's current primary, and then run redis-cli --cluster fix"
+                    "slot's current primary, and then run redis-cli --cluster fix with the "
+                    "option --cluster-search-multiple-owners"
                 )
 
     def _has_imported(self, request: tuple[Address, bytes]) -> bool:

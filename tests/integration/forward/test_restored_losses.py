@@ -170,3 +170,46 @@ def test_a_run_that_sends_nothing_remembers_the_later_items(
     else:
         for other in run_server("redis"):
             assert lost_in(forward_once(other.url, "--acked=skip", path=copy)) == 0
+
+
+@pytest.mark.parametrize("choice", ["resend", "skip"])
+def test_an_output_file_that_is_restored_without_its_checkpoint(
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path, choice: str
+) -> None:
+    q, copy, output = open_queue(), tmp_path / "copy", tmp_path / "out"
+    q.put(b"before")
+    forward_once(url := f"file:{output}")
+    old = output.read_bytes()
+    back_up_and_continue(q, forward_once, url, copy)
+    output.write_bytes(old)
+    for _ in range(2):
+        assert "after the backup" in forward_once(url, "--trust-backup", path=copy, code=7)
+    code = 5 if choice == "resend" else 0
+    lost = lost_in(forward_once(url, "--trust-backup", f"--acked={choice}", path=copy, code=code))
+    assert lost in ((LATER, LATER + 1) if code else (0,))
+    with mpqueue.Queue(copy) as restored:
+        restored.put(b"new")
+    assert "1 sent, 0 skipped, 0 resent, 0 lost" in forward_once(url, path=copy)
+
+
+@pytest.mark.parametrize("truncated", [False, True])
+def test_a_partition_that_was_created_after_the_backup(
+    schema: Schema, forward_once: ForwardOnce, tmp_path: Path, truncated: bool
+) -> None:
+    (q, url, client), copy = schema, tmp_path / "copy"
+    client.execute(
+        "ALTER TABLE mpq_message RENAME TO plain; "
+        "CREATE TABLE mpq_message (LIKE plain INCLUDING ALL) PARTITION BY RANGE (seq); "
+        "CREATE TABLE early PARTITION OF mpq_message FOR VALUES FROM (0) TO (2)"
+    )
+    q.put(b"before")
+    forward_once(url)
+    mpqueue.backup(q.path, copy)
+    client.execute("CREATE TABLE late PARTITION OF mpq_message FOR VALUES FROM (2) TO (MAXVALUE)")
+    q.put_many([b"after"] * LATER)
+    forward_once(url)
+    if truncated:
+        client.execute("TRUNCATE late")
+    forward_once(url, "--trust-backup", path=copy, code=7 if truncated else 0)
+    if truncated:
+        assert lost_in(forward_once(url, "--acked=resend", path=copy, code=5)) >= LATER
