@@ -69,29 +69,17 @@ def test_rotated_files_that_survive_a_restore_are_not_counted(
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("ahead", [0, 5], ids=["this batch", "a later batch"])
 def test_a_line_that_is_removed_during_the_resend_is_reported(
-    open_queue: OpenQueue, forward_once: ForwardOnce, shell: Callable[[str], object], tmp_path: Path
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    shell: Callable[[str], object],
+    tmp_path: Path,
+    ahead: int,
 ) -> None:
     def remove_and_skip(file: RotatingFile, positions: list[tuple[int, int]]) -> None:
         patch.stop()
-        shell(f"sed -i {positions[1][1]}d o/F")
-        file.skip(positions)
-
-    url, patch = f"file:{tmp_path}/o/F", mock.patch.object(RotatingFile, "skip", remove_and_skip)
-    open_queue().put_many([BODY] * ITEMS, atomic=False)
-    forward_once(url)
-    shell(f"sed -i {ITEMS - 1}d o/F")
-    patch.start()
-    assert " 1 lost" in forward_once(url, "--acked", "resend", code=5)
-
-
-@pytest.mark.extended
-def test_lines_that_a_later_batch_of_the_resend_expects_are_checked_too(
-    open_queue: OpenQueue, forward_once: ForwardOnce, shell: Callable[[str], object], tmp_path: Path
-) -> None:
-    def remove_and_skip(file: RotatingFile, positions: list[tuple[int, int]]) -> None:
-        patch.stop()
-        shell(f"sed {positions[-1][1] + 5}d o/F >edited; cat edited >o/F")
+        shell(f"sed {positions[-1][1] + ahead}d o/F >edited; cat edited >o/F")
         file.skip(positions)
 
     url, patch = f"file:{tmp_path}/o/F", mock.patch.object(RotatingFile, "skip", remove_and_skip)
