@@ -20,12 +20,12 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from mpqueue._model.forwarding.messages import Doubt
 from mpqueue._model.offset import Offset
+from mpqueue._sinks.files.audited_file import AuditedFile
 from mpqueue._sinks.files.checkpoint import source_uuid
 from mpqueue._sinks.files.deletion import DeletionWatch
 from mpqueue._sinks.files.line_audit import Audit, FileVanished, Runs, checksum
 from mpqueue._sinks.files.line_files import has_corrupt_successor, is_deleted, newest_position, read
 from mpqueue._sinks.files.rotated_copies import COPY_WINDOW_S
-from mpqueue._sinks.files.rotating_file import RotatingFile
 from mpqueue._util import linux
 from mpqueue._util.paths import file_type
 from mpqueue._util.plural import count
@@ -76,7 +76,7 @@ class LinesFile(BaseSink):
         self.name = f"file {os.path.abspath(self._path)}"
         self._warn = options.on_warning
         self._allow_weak = options.allow_weak
-        self._file: RotatingFile | None = None
+        self._file: AuditedFile | None = None
         self._deletion = DeletionWatch(self._warn)
         self._queue = self._decrypted_from = self._unsaved_omissions = ""
         self._is_backup = False
@@ -174,24 +174,23 @@ class LinesFile(BaseSink):
         if queue and expects_new:
             raise WriteConflict("a copy of this queue has started writing to the file")
 
-    def _open_file(self, *, expects_new: bool = False) -> RotatingFile:
+    def _open_file(self, *, expects_new: bool = False) -> AuditedFile:
         def resume(queue: str, position: Offset) -> Offset:
             # Another forwarder can claim the file at any time until this one holds the lock.
             self._check_owner(queue, expects_new=expects_new and self._file is None)
             return position
 
-        self._file = RotatingFile(
+        self._file = AuditedFile(
             self._path,
             self._queue,
+            self._audit,
+            self._must_resend,
             synced=True,
             max_bytes=self._max_bytes,
             backups=self._backups,
             dated=True,
-            audit=self._audit,
             private=bool(self._decrypted_from),
-            position_of=partial(offset_in, self._queue),
             resume=resume,
-            on_missing=self._must_resend,
             on_warning=self._warn,
         )
         self._deletion.release()

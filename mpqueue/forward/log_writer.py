@@ -29,15 +29,12 @@ I5  After a rotation, logd expects a new log. If that log ends with records that
     not imply a loss, because another program may have written them after the rotation.
 """
 
-import errno
 import json
 import os
 import shlex
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from itertools import chain, takewhile
-from operator import attrgetter, itemgetter
+from itertools import chain
 from types import SimpleNamespace
 from typing import Any, BinaryIO
 
@@ -50,18 +47,8 @@ from mpqueue._model.forwarding.ledger import Change, Ledger, Position, offset_of
 from mpqueue._model.forwarding.omissions import Omissions
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.files.checkpoint import read_rotated
-from mpqueue._sinks.files.deletion import DeletionWatch
-from mpqueue._sinks.files.line_files import (
-    CHUNK,
-    Delta,
-    endings,
-    head_of,
-    names_of,
-    read,
-    summarize,
-)
-from mpqueue._sinks.files.rotated_copies import COPY_WINDOW_S
-from mpqueue._sinks.files.rotating_file import Rewind, RotatingFile
+from mpqueue._sinks.files.line_files import CHUNK, endings, head_of, names_of, read, summarize
+from mpqueue._sinks.files.text_log import Delta, Matcher
 from mpqueue._sinks.offsets import Offsets
 from mpqueue._util.descriptors import stat_first
 from mpqueue._util.plural import count
@@ -70,10 +57,11 @@ from mpqueue.exceptions import CodecError
 from mpqueue.forward import history
 from mpqueue.forward.feed import Feed
 from mpqueue.forward.forwarder import Forwarder
+from mpqueue.forward.log_file import LogFile
 from mpqueue.forward.reconcile import Reconciler
-from mpqueue.forward.record import Record, Records, Source
+from mpqueue.forward.record import Record, Records
 from mpqueue.forward.run import address_of
-from mpqueue.forward.sink import BaseSink, RecordRefused, SinkChanged, SinkRefused, WriteConflict
+from mpqueue.forward.sink import SinkChanged, SinkRefused
 from mpqueue.pipeline import ONCE_ID
 
 _COMPARED_RECORDS = 8  # This many consecutive records are compared with the end of a log.
@@ -84,126 +72,12 @@ _RESTORED_RECORDS = 2
 # logd uses the state file's text field `notes` for the name of the log's line format (`style`).
 _MIXED = "mixed"  # Is stored in `notes` instead if the log may have lines in several formats.
 _SHARED = " shared"  # Is appended to `notes` if another queue has also written to the log.
-_OFFSET_AND_BODY, _BODY = itemgetter(0, 1), attrgetter("body")
 
 _UNIDENTIFIED = "that could not be rewritten, because the missing lines cannot be identified"
 _EMPTIED_TWICE = (
     "because it was emptied again, and logd restores each erased line only once; rotate the log by "
     "renaming it, or keep a readable copy in the same directory"
 )
-
-
-class LogFile(BaseSink):
-    """A `Sink` that appends the bodies of records to a file. It stays open until `release()`."""
-
-    # Lines have no IDs, so after a loss the offset is an estimate. The log may have later records.
-    _offset_is_exact = False
-    _can_fail_back = False
-    _min_retain_s = COPY_WINDOW_S
-    _is_file = True
-
-    def __init__(self, path: str, uuid: str, **options: Any) -> None:
-        """Prepare to open the file. `options` are passed to `RotatingFile`."""
-        self.name = path
-        # Identify the log by its real path, because a symbolic link's target can change.
-        self.address: str = os.path.realpath(path)
-        self._uuid = uuid
-        self._options = options
-        self._file: RotatingFile | None = None
-
-    @property
-    def stale(self) -> bool:
-        """Whether the log must be reopened, because another program changed its checkpoint file."""
-        return self._file is not None and self._file.stale
-
-    def attach(
-        self,
-        resume: Callable[[str, Offset], Offset],
-        rewind: Rewind,
-        locate: Callable[[Offset, bytes, bool], Offset | None],
-        recognize: Callable[[Offset], Offset],
-    ) -> RotatingFile:
-        """Open and lock the log file. The callbacks are passed to `RotatingFile`."""
-        self.release()
-        options: dict[str, Any] = dict(self._options, resume=resume, rewind=rewind, locate=locate)
-        with self._naming_errors():
-            self._file = RotatingFile(self.address, self._uuid, recognize=recognize, **options)
-        return self._file
-
-    @contextmanager
-    def _naming_errors(self) -> Iterator[None]:
-        """Add the log's path to the error of a system call that received only a descriptor."""
-        try:
-            yield
-        except OSError as error:
-            if error.filename is None and error.strerror == os.strerror(error.errno or 0):
-                error.filename = self.name
-            raise
-
-    def open(self, source: Source) -> None:
-        """Implement `Sink.open`. The file was already opened by `attach()`."""
-
-    def last_offset(self) -> Offset | None:
-        """Implement `Sink.last_offset`."""
-        assert self._file is not None
-        try:
-            with self._naming_errors():
-                self._file.refresh()
-        except OSError as error:
-            if error.errno == errno.ESTALE and self.stale:
-                raise SinkChanged(error.strerror) from error
-            raise
-        return self._file.position
-
-    def write(self, batch: Sequence[Record]) -> int:
-        """Implement `Sink.write`. An OSError such as a full disk is not retried."""
-        assert self._file is not None
-        try:
-            self._file._require_checkpoint()
-        except OSError as error:
-            # WriteConflict tells the forwarder that nothing was written. The checkpoint's position
-            # cannot show that: if the machine was reverted to a snapshot of its memory, the
-            # checkpoint can describe other records that have this batch's offsets.
-            raise WriteConflict(error.strerror) from error
-        # An empty body marks an item that could not be decoded. Write only the records before it.
-        entries = list(map(_OFFSET_AND_BODY, takewhile(_BODY, batch)))
-        if not entries:
-            raise RecordRefused("cannot be decoded")
-        before = self._file.position
-        try:
-            with self._naming_errors():
-                self._file.write(entries)
-        except OSError as error:
-            if error.errno == errno.ESTALE and (self.stale or self._file.position != before):
-                raise SinkChanged(error.strerror) from error
-            raise
-        return len(entries)
-
-    def _load_omissions(self) -> str:
-        assert self._file is not None
-        return self._file._checkpoints.read_omissions()
-
-    def _save_omissions(self, text: str) -> None:
-        assert self._file is not None
-        self._file._checkpoints.write_omissions(text)
-
-    def close(self) -> None:
-        """Implement `Sink.close`. The file stays locked between connections."""
-
-    def release(self) -> None:
-        if (log := self._file) is not None:
-            # Check whether the log was deleted or rotated. That can be determined only while its
-            # descriptor is open.
-            deletion = DeletionWatch(log._warn)
-            with suppress(OSError):
-                deletion.watch(log.path, None if log.stale else log._file)
-            self._file = None
-            # Keep the lock until any deletion is recorded in the checkpoint file. Otherwise, a
-            # waiting logd could take over and mistake the deletion for a rotation.
-            with log:
-                if log._file is not None:
-                    log._file.close()
-                deletion.finish(None if log._lost else log._checkpoints)
 
 
 class _Lines(Records):
@@ -332,7 +206,7 @@ class LogWriter(Forwarder):
     def _attach(self) -> None:
         """Open the log, and warn if it was restored without some of its older records."""
         ledger, resending = self._state.ledger, self._is_rewriting()
-        log = self._file.attach(self._resume, self._rewind, self._locate, self._recognize)
+        log = self._file.attach(self._resume, Matcher(self._rewind, self._locate, self._recognize))
         if not self._file._load_omissions():
             # The checkpoint file has no list of the items that the log lacks, because that file is
             # new or logd was killed while creating it. An earlier list may have been lost, so save

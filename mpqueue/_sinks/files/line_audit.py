@@ -56,6 +56,7 @@ class Audit:
         first: The sequence number of the first item that the current file must hold.
         highest: The highest sequence number that was ever written.
         mtime: The modification time of the file when it was last written or scanned.
+        position_of: Returns the epoch and sequence number in a line, or None.
         stamp: A random number that changes at each sign of a restore from a backup. Initially 0.
     """
 
@@ -72,7 +73,7 @@ class Audit:
         returns the ranges of items that were written between two sequence numbers. `confirmed` is
         the sequence number of the last item whose write succeeded.
         """
-        self._path, self._position_of, self._sent = path, position_of, sent
+        self._path, self.position_of, self._sent = path, position_of, sent
         self.first = self.mtime = self.stamp = 0
         self.checking = False
         # The positions that the last search found in the current file and in all files, or None if
@@ -141,7 +142,7 @@ class Audit:
 
     def _search(self) -> tuple[Runs, Runs]:
         def scan(file: BinaryIO) -> Runs:
-            found = map(position_of, filter(None, map(self._position_of, file)))
+            found = map(position_of, filter(None, map(self.position_of, file)))
             return _joined(sorted(_joined((each, each) for each in found)))
 
         files = [line_files.read(name, scan) or [] for name in line_files.names_of(self._path)]
@@ -150,7 +151,7 @@ class Audit:
 
     def _scan(self, file: BinaryIO) -> tuple[int, Runs]:
         mtime = os.fstat(file.fileno()).st_mtime_ns
-        runs = _joined((seq, seq) for _, seq in filter(None, map(self._position_of, file)))
+        runs = _joined((seq, seq) for _, seq in filter(None, map(self.position_of, file)))
         return mtime, _joined(sorted(runs))
 
     def adopt(self, fd: int, until: int, saved: Checkpoint | None) -> int:

@@ -141,25 +141,6 @@ class Contents(NamedTuple):
     last: Position | None  # The epoch and sequence number of the file's last item.
 
 
-class Delta(NamedTuple):
-    """How an output file, or a rotated copy of it, differs from what the checkpoint recorded.
-
-    `lines` and `size` can be negative if another program has appended lines.
-    """
-
-    head: Head
-    expected: int  # The number of lines that the file had according to the checkpoint.
-    lines: int  # The net number of lines that the file has lost.
-    size: int  # The net number of bytes that the file has lost.
-    ending: bytes  # The last CHUNK bytes of the file.
-    # Whether the compared file is a copy that logrotate's copytruncate made of the output file.
-    copytruncate: bool = False
-    # If the file was emptied, the items up to this epoch and sequence number are not written to it
-    # again, because they were already rewritten after an earlier loss.
-    repeated: Position = (0, 0)
-    same_tail: bool = False  # Whether the file's last 64 bytes match the hash in the checkpoint.
-
-
 def read[T](name: str, function: Callable[[BinaryIO], T]) -> T | None:
     """Open the file `name`, pass it to `function`, and return the result.
 

@@ -5,8 +5,8 @@ as by logrotate's copytruncate, the copy must be searched for. The copy is named
 a number or date added, and may be compressed. It is recognized by its first line, and is complete
 if it also has the last 64 bytes that were written (the "tail") at the same offset.
 
-This module changes no file. `rotating_file` decides which entries to write again. As in that
-module, F is the output file and P is the position of its last entry.
+This module changes no file. `audited_file` and `text_log` decide which entries to write again. As
+in `rotating_file`, F is the output file and P is the position of its last entry.
 
 A rotated file is checked for lost entries in the same way as F. Even if the rotated file is
 complete, P is rewound if the new F ends with an entry before P. That can happen if an operator

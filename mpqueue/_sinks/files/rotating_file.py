@@ -27,18 +27,12 @@ See `rotated_names` for rotation. A new F or F.mark gets the mode, owner and gro
 In synced mode, F is flushed after step 2, the checkpoint after step 3, and the directory after each
 rename. Otherwise a power cut may lose or duplicate entries.
 
-Other programs, such as logrotate, may move, truncate, replace or append to F. This is detected
-before each batch, by a change of the inode or the size. Entries that they remove are normally not
-written again. The exception is that F loses its last entries, for example because it is replaced by
-an older copy. P is then rewound, so that those entries can be written again:
+Other programs, such as logrotate, may move, truncate, replace or append to F. `RotatingFile`
+detects that before each batch, and continues at the end of whichever file is then named F. Its two
+subclasses also find out which entries are missing, and rewind P so that those are written again:
 
-- If entries contain their positions, P becomes the position of the last entry that remains. If F
-  still has its first line but no complete entry, P returns to its value from before that line. If
-  `line_audit` finds that earlier entries are gone, the caller decides whether to reset P.
-- If entries do not contain their positions, the loss is detected because F has the same first line
-  as before but fewer lines, or other bytes before S. The caller computes P from what remains.
-
-See `rotated_copies` for the checks that follow a rotation by another program.
+- `audited_file.AuditedFile` is for entries that contain their positions (the file sink).
+- `text_log.TextLog` is for entries that do not (`mpqueue logd`).
 """
 
 import contextlib
@@ -46,13 +40,13 @@ import errno
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import Self
 
 from mpqueue import _native
 from mpqueue._sinks.files import line_files, rotated_copies, rotated_names
-from mpqueue._sinks.files.checkpoint import Checkpoint, CheckpointFile, describe
-from mpqueue._sinks.files.line_audit import Audit, FileVanished, checksum
+from mpqueue._sinks.files.checkpoint import Checkpoint, CheckpointFile
+from mpqueue._sinks.files.line_audit import checksum
 from mpqueue._sinks.files.line_files import TAIL, Head, Position, bytes_before, head_of, read_head
 from mpqueue._sinks.files.rotated_copies import CopySearch, Fate
 from mpqueue._util import descriptors, signals
@@ -60,11 +54,13 @@ from mpqueue._util.linux import boot_id, inode_generation
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import refuse_queue_file
 
-Rewind = Callable[[Position, line_files.Delta], Position]
-
 
 class RotatingFile:
     """Append each item to a file once, even across crashes. Only one process can open the file."""
+
+    # Returns the position in a line, or None if the line is not a complete entry. The attribute
+    # itself is None if entries do not contain their positions.
+    _position_of: Callable[[bytes], Position | None] | None = None
 
     def __init__(
         self,
@@ -76,13 +72,7 @@ class RotatingFile:
         backups: int | None = None,
         dated: bool = False,
         private: bool = False,
-        position_of: Callable[[bytes], Position | None] | None = None,
-        rewind: Rewind | None = None,
-        locate: Callable[[Position, bytes, bool], Position | None] | None = None,
-        recognize: Callable[[Position], Position] = lambda last: last,
         resume: Callable[[str, Position], Position] | None = None,
-        audit: Audit | None = None,
-        on_missing: Callable[[bool], bool] | None = None,
         on_warning: Callable[[str], object] = lambda text: None,
     ) -> None:
         """Open or create the file and load its checkpoint.
@@ -98,21 +88,8 @@ class RotatingFile:
             dated: Whether rotated files get dated names instead of numbered ones.
             private: Whether a new file gets mode 0600 if there is no earlier file to copy a mode
                 from.
-            position_of: Returns the position in a line, or None if the line is not a complete
-                entry. It is needed to detect that the file was replaced by an older copy.
-            rewind: Used instead of `position_of` if entries lack positions. If the file loses
-                lines, it receives the last position and a `Delta`, and returns the new position.
-            locate: With `rewind`, runs if the file was replaced and no rotated copy is found. It
-                receives the last position, the replacement's last bytes, and whether its mtime is
-                backdated. It returns the position to resume after, or None if the file is new.
-            recognize: With `rewind`, checks whether a file that should be new is really a restored
-                older copy. It receives the last position, and returns the position to resume after.
             resume: Receives the UUID and the position in the checkpoint, or "" and (0, 0) if there
                 is none, and returns the position to use. It runs under the lock, before any write.
-            audit: Compares a changed file with the ledger. It requires `on_missing`.
-            on_missing: With `position_of`, runs if entries are missing. It receives whether the
-                file still has any entries, and returns whether to write all entries again. It can
-                raise an exception to postpone that decision.
             on_warning: Receives warnings for the operator.
 
         Raises:
@@ -122,15 +99,12 @@ class RotatingFile:
         self.path = os.path.realpath(path)
         self._queue, self._synced, self._max_bytes = queue, synced, max_bytes
         self._backups, self._dated, self._rotated = backups, dated, 0
-        self._audit = audit
-        self.was_restored = False  # Whether the file at `path` was replaced by a copy of itself.
         self._mode = 0o600 if private else 0o666
-        self._position_of, self._on_missing, self._warn = position_of, on_missing, on_warning
+        self._warn = on_warning
         self._boot = f"{checksum(boot_id()):x}"
         self._position: Position = (0, 0)
         # The (epoch, seq) after which items are written again if the file is emptied.
         self._start: Position = (0, 0)
-        self._rewind, self._locate, self._recognize = rewind, locate, recognize
         self._choose_position = resume
         self._lines, self._head = 0, Head()
         self._saved: Checkpoint | None = None
@@ -181,17 +155,15 @@ class RotatingFile:
     def refresh(self, *, create: bool = False) -> None:
         """Pick up changes that another program has made to the file.
 
-        `position` is rewound if the file has lost its last entries, and `position_of` or `rewind`
-        was given. Nothing happens if the descriptors were closed or an interrupted batch must be
-        resumed. A missing file is recreated only if it was deleted (not renamed) or with `create`.
+        A subclass rewinds `position` if the file has lost its last entries. Nothing happens if the
+        descriptors were closed or an interrupted batch must be resumed. A missing file is recreated
+        only if it was deleted (not renamed) or with `create`.
 
         Raises:
             OSError: `stale` is true, and the file's directory exists. The errno is ESTALE.
         """
         if os.path.isdir(os.path.dirname(self.path)):
             self._require_checkpoint()
-        elif not self._on_missing:
-            return  # The directory may be created again, so do not stop logd with an error.
         rotated_copies.note_name(self._file)
         ready = not (self._resuming or self._lost)
         if ready and (create or os.path.exists(self.path) or self.was_deleted()):
@@ -201,12 +173,6 @@ class RotatingFile:
         """Flush every batch from now on. The next batch also flushes the earlier entries."""
         self._synced = True
         self._flush_directory()
-
-    def start_over(self) -> None:
-        """Forget which items were written, so that all of them can be written again."""
-        self._rewind_to((0, 0))
-        self._resuming, self._lines = False, 0
-        self._write_both_slots()
 
     @property
     def stale(self) -> bool:
@@ -265,17 +231,6 @@ class RotatingFile:
             size += len(data)
             last = position
         self._append(lines, last)
-
-    def skip(self, positions: Sequence[Position]) -> None:
-        """Advance `position` past entries that `Audit.survivors()` has found in the files."""
-        assert self._audit is not None
-        self._require_checkpoint()
-        last, self._resuming = self._position, False
-        self._follow()
-        self._require_position(last)
-        self._lines += self._audit.count_survivors(positions)
-        self._position = positions[-1]
-        self._write_checkpoint()
 
     def _require_position(self, last: Position) -> None:
         """Raise OSError if the file has lost lines and no longer ends with the item `last`.
@@ -363,13 +318,12 @@ class RotatingFile:
                 if found and data.startswith(found):
                     os.ftruncate(self._fd, self._size)
             raise OSError(error.errno, error.strerror, self.path) from error
-        if self._rewind is not None:
-            # If another program appended lines just before this batch, commit them with the batch.
-            extra = os.lseek(self._fd, 0, os.SEEK_CUR) - len(data) - self._size
-            if extra > 0 and self._has_tail(self._fd):
-                data = os.pread(self._fd, extra, self._size) + data
-        self._commit(data, last)
+        self._commit(self._with_preceding_lines(data), last)
         return True
+
+    def _with_preceding_lines(self, data: bytes) -> bytes:
+        """Return the bytes to commit after the batch `data` has been appended."""
+        return data
 
     def _warn_missed_rotation(self) -> None:
         self._warn(
@@ -377,24 +331,22 @@ class RotatingFile:
         )
 
     def _commit(self, data: bytes, last: Position) -> None:
+        self._note_entries(data, last)
         self._size += len(data)
         self._tail = (self._tail + data[-TAIL:])[-TAIL:]
         self._position = last
         if self._size == len(data):
             # Hash `data` instead of reading the file, which log rotation may already have emptied.
             self._head = head_of(data)
-        if self._audit and self._position_of and not self._lines:
-            self._audit.first = (self._position_of(data[: data.find(b"\n")]) or last)[1]
-        if self._audit or (self._rewind and (self._lines or self._size == len(data))):
-            self._lines += data.count(b"\n")
         self._write_checkpoint()
+
+    def _note_entries(self, data: bytes, last: Position) -> None:
+        """Count the entries in `data`, which end at `last`, just before they are committed."""
 
     def _write_all(self, data: bytes) -> None:
         rest = memoryview(data)
         while rest:
             rest = rest[os.write(self._fd, rest) :]
-        if self._audit:
-            self._audit.mtime = os.fstat(self._fd).st_mtime_ns
 
     def _flush(self, fd: int) -> None:
         if self._synced:
@@ -426,21 +378,23 @@ class RotatingFile:
         if self._dated and self._backups:
             rotated_names.prune_dated(self.path, self._backups)
 
+    # ---- Changes by other programs
+
     def _follow(self) -> None:
         """If another program has moved or changed the file, recheck it and save a checkpoint."""
         named = rotated_copies.stat_output(self.path)
         if named is None or named.st_ino != self._inode:
             self._open()
-        elif (
-            named.st_size != self._size
-            or (self._audit and self._audit.mtime != named.st_mtime_ns)
-            or (self._rewind and not self._has_tail(self._fd))
-        ):
+        elif self._was_modified(named):
             self._check_changes()
             self._adopt(os.fstat(self._fd).st_size, same_inode=True)
         else:
             return
         self._write_checkpoint()
+
+    def _was_modified(self, status: os.stat_result) -> bool:
+        """Return whether another program has changed the open file, which has this status."""
+        return status.st_size != self._size
 
     def _open(self) -> None:
         """Open or create the file at `path`, keeping its contents."""
@@ -467,16 +421,15 @@ class RotatingFile:
             return
         if not rotated_copies.is_current(self.path, self._file):  # Otherwise _adopt() does this.
             size, is_copy = os.fstat(self._fd).st_size, self._head.matches(read_head(self._fd))
-            if self._rewind is not None and is_copy:
-                self._count_lines(self._fd, size, False, self._rewind)
-            self._rewind_to_last_entry(self._fd, size, is_copy)
+            self._check_altered_copy(size, is_copy)
+
+    def _check_altered_copy(self, size: int, is_copy: bool) -> None:
+        """Rewind `position` for the open file, which was changed and renamed and has `size` bytes.
+
+        `is_copy` is true if the file still has its first line.
+        """
 
     def _check_changes(self) -> None:
-        self._check_rotated_copy()
-        if self._has_gap():
-            self._decide(gap=True)
-
-    def _check_rotated_copy(self) -> None:
         """Find the lines that were written to the file, and arrange to rewrite any missing ones.
 
         For example, logrotate's copytruncate copies the file and then empties it. The lines that
@@ -484,122 +437,52 @@ class RotatingFile:
         """
         undecided, self._undecided = self._undecided, False
         if not self._head.start:  # The file had no lines.
-            self._rewind_to(self._recognize(self._position))
+            self._check_new_file()
             return
         match self._copy_search().find(self._file):
             case Fate.IN_PLACE:
                 pass  # _adopt() or _check_previous_file() checks if the file lost its last lines.
             case Fate.ROTATED:
-                self._rewind_to(self._recognize(self._position))
-                self._forget_lines()
+                self._check_new_file()
+                self._lines, self._head = 0, Head()
             case line_files.Contents() as incomplete_copy:
                 self._rewind_to_copy(incomplete_copy)
-                self._forget_lines()
-            case Fate.DELETED | Fate.NOT_FOUND as fate:
-                self._handle_missing_copy(known_loss=undecided or fate is Fate.DELETED)
+                self._lines, self._head = 0, Head()
+            case Fate.DELETED | Fate.NOT_FOUND as fate if self.position:
+                known_loss = undecided or fate is Fate.DELETED
+                files = self._file, self._checkpoints.file
+                erased = known_loss or rotated_copies.was_emptied(self.path, *files)
+                self._handle_missing_copy(erased=erased, known_loss=known_loss)
 
     def _copy_search(self) -> CopySearch:
         saved = *self._end, self._lines, self._checkpoints.modified_ns()
         return CopySearch(self.path, self._head, *saved, self._position_of, self._flush_with_name)
 
-    def _forget_lines(self) -> None:
-        """Reset the output file's line count and first-line hashes, so that it counts as new."""
-        self._lines, self._head = 0, Head()
+    def _check_new_file(self) -> None:
+        """Rewind `position` if the file at `path`, which should be new, is an older copy."""
 
     def _rewind_to_copy(self, copy: line_files.Contents) -> None:
         """Rewind `position` to the last entry of an incomplete rotated copy."""
-        if self._position_of is not None:
-            self._position = min(self._position, copy.last or self._start)
-        elif self._rewind is not None and self._lines:
-            if (missing := self._lines - copy.lines) > 0:
-                self._warn(
-                    f"{self.path}: the rotated copy ends {count(missing, 'line')} early, which is "
-                    "normal with logrotate's copytruncate; restoring the rest from the queue"
-                )
-            size = self._end[0] - copy.size
-            copied = rotated_copies.is_current(self.path, self._file)
-            delta = line_files.Delta(self._head, self._lines, missing, size, copy.ending, copied)
-            self._rewind_to(self._rewind(self._position, delta))
 
-    def _handle_missing_copy(self, *, known_loss: bool) -> None:
-        """Decide whether lines that are in no file were erased or were rotated to another place.
+    def _handle_missing_copy(self, *, erased: bool, known_loss: bool) -> None:
+        """Handle lines that are in no file. They were erased, or were rotated to another place.
 
-        Erased lines are rewritten, or the operator is asked whether to rewrite them. `known_loss`
-        is true if the file was deleted, or if the operator has yet to decide on an earlier loss.
+        `known_loss` is true if the file was deleted, or if the operator has yet to decide on an
+        earlier loss. `erased` is true in those cases, and also if the file was emptied.
         """
-        if (before := self.position) is None:
-            return
-        path = self.path
-        erased = known_loss or rotated_copies.was_emptied(path, self._file, self._checkpoints.file)
-        current = line_files.read(path, lambda file: line_files.summarize(file, self._position_of))
-        ending, has_entries = (current.ending, bool(current.last)) if current else (b"", False)
 
-        if self._rewind is not None:  # logd rewrites lines without asking the operator.
-            # If a new file with data has replaced a deleted one, let _locate() examine it first.
-            if erased := erased and not (known_loss and ending):
-                self._rewind_emptied(self._rewind)
-            if ending and self._locate is not None:  # The file may be a restored older log.
-                found, saved_ns = descriptors.stat_first(path), self._checkpoints.modified_ns()
-                older = found is not None and line_files.is_backdated(found, saved_ns)
-                if (located := self._locate(self._position, ending, older)) is not None:
-                    self._rewind_to(located)
-                elif not erased and (known_loss or rotated_copies.was_unlinked(path, self._file)):
-                    self._rewind_emptied(self._rewind)
-        elif erased and not known_loss and self._audit and self._audit.was_copied_empty():
-            # copytruncate copied the file while it was still empty, so rewrite all its entries.
-            self._position = min(self._position, self._start)
-        elif self._on_missing and self._position_of:
-            overwritten = self._lines and ending and not has_entries
-            if erased or overwritten or line_files.has_corrupt_successor(path):
-                self._decide(gap=has_entries)
-                return
-
+    def _has_vanished(self) -> bool:
+        """Return whether the file had lines, and this writer has not seen it under a new name."""
         renamed = self._file and not self._file.closed and not self.was_deleted()
-        if self._lines and self._position == before and not (renamed or has_entries):
-            self._assume_rotation()
+        return bool(self._lines) and not renamed
 
-    def _assume_rotation(self) -> None:
-        """Warn that the file has vanished, or raise FileVanished during `forward --check`."""
-        if self._audit and self._audit.checking:
-            raise FileVanished(self._position)
-        step = "pass --acked resend" if self._audit else "move the remaining logs away"
+    def _warn_assumed_rotation(self, last_step: str) -> None:
         self._warn(
             f"{self.path}: the previous file and its {count(self._lines, 'line')} cannot be "
             "found, so a rotation is assumed. If the lines are lost, you can have all retained "
-            f"items written again: stop this command, delete the checkpoint file (.mark) and {step}"
+            "items written again: stop this command, delete the checkpoint file (.mark) and "
+            + last_step
         )
-
-    def _decide(self, *, gap: bool) -> None:
-        if self._audit and self._saved is not None:
-            self._audit.distrust()
-            # Save an inode of 0, which means that lines are missing and the operator has not yet
-            # chosen what to do. Otherwise, a rotation before the next run would hide the loss.
-            saved = self._saved._replace(turn=self._turn + 1, inode=0, stamp=self._audit.stamp)
-            self._saved, self._undecided = saved, True
-            self._require_checkpoint()
-            if error := self._checkpoints.record_loss(saved, self._warn):
-                raise error
-            self._turn += 1
-        if self._on_missing and self._on_missing(gap):
-            self._position = (0, 0)
-        self._undecided = False
-
-    def _has_gap(self) -> bool:
-        """Return whether another program has removed items from the file's start or middle."""
-        if not (self._audit and self._saved and self._saved.lines and self.position):
-            return False
-        fd = self._fd if self._file is not None and not self._file.closed else None
-        return self._audit.has_gap(self._saved, self._position[1], fd)
-
-    def _rewind_emptied(self, rewind: Rewind) -> None:
-        """Rewind `position` to rewrite an emptied file's lines, but no line more than once."""
-        self._warn(
-            f"{self.path}: the file was emptied or deleted and its directory has no readable copy, "
-            "so its lines count as missing; to prevent this, rotate the file by renaming it"
-        )
-        last, repeated = self._position, self._start
-        self._handle_damage(0, 0, b"", rewind, repeated)
-        self._start = max(last, repeated)
 
     def _rewind_to(self, position: Position) -> None:
         if position < self._position:
@@ -608,83 +491,38 @@ class RotatingFile:
     def _adopt(self, size: int, same_inode: bool) -> None:
         """Take over a new or changed file of `size` bytes, and arrange to rewrite any lost items.
 
-        A partial last line gets a newline. `same_inode` is false if the file was replaced.
+        `same_inode` is false if the file was replaced.
         """
-        # Read the first line and last bytes now, because the file can be emptied during the scan.
-        head, tail = read_head(self._fd) if size else Head(), bytes_before(self._fd, size)
-        is_copy, before = self._head.matches(head), self._position
-        replaced = self._saved is None or self._saved.is_replaced_by(self._fd)
-        older = self._saved and line_files.is_backdated(os.fstat(self._fd), self._saved.mtime)
-        self.was_restored |= replaced and is_copy
-        if self._rewind and not self._count_lines(self._fd, size, same_inode, self._rewind):
-            return  # The file was emptied. Keep its old hashes, so that its copy can be found.
+        self._continue_after(size, *self._read_ends(size))
+
+    def _read_ends(self, size: int) -> tuple[Head, bytes]:
+        """Return the hashes of the first line, and the last bytes, of a file of `size` bytes.
+
+        Call this before scanning the file, because the file can be emptied during the scan.
+        """
+        return read_head(self._fd) if size else Head(), bytes_before(self._fd, size)
+
+    def _was_replaced(self) -> bool:
+        """Return whether the open file is not the one that the checkpoint describes."""
+        return self._saved is None or self._saved.is_replaced_by(self._fd)
+
+    def _continue_after(self, size: int, head: Head, tail: bytes) -> None:
+        """Commit the first `size` bytes of the open file. A partial last line gets a newline."""
         self._size, self._head, self._tail = size, head, tail
-        if self._tail and not self._tail.endswith(b"\n"):
+        if tail and not tail.endswith(b"\n"):
             self._write_all(b"\n")
             self._size += 1
-            if self._rewind is not None:
-                self._lines += 1
-            self._tail = (self._tail + b"\n")[-TAIL:]
+            self._tail = (tail + b"\n")[-TAIL:]
             if not head.line:  # The newline has completed the first line.
                 self._head = read_head(self._fd)
         self._flush(self._fd)
-        found = self._rewind_to_last_entry(self._fd, self._size, is_copy)
-        if self._position_of is not None and not (found and is_copy):
-            self._start = (0, 0) if found else self._position
-        if self._audit and (older or (found and (replaced or self._position < before))):
-            self._audit.distrust()
-        if self._audit and not self._audit.is_unchanged(self._fd, self._saved):
-            self._lines = self._audit.adopt(self._fd, self._position[1], self._saved)
-
-    def _rewind_to_last_entry(self, fd: int, size: int, is_copy: bool) -> bool:
-        """Rewind `position` to the last item in a file. Return whether it has any item.
-
-        `is_copy` is true if the file is a copy of the data file, judging by its first line. If the
-        copy contains no complete item, writing resumes at the first item of the original file.
-        """
-        if self._position_of is None or self.position is None:
-            return False
-        last = line_files.last_position(fd, size, self._position_of)
-        self._position = min(self._position, last or (self._start if is_copy else self._position))
-        return last is not None
-
-    def _count_lines(self, fd: int, size: int, same_inode: bool, rewind: Rewind) -> bool:
-        """Count the lines and rewind `position` if some are lost. Return False if emptied."""
-        intact = same_inode and self._lines and bytes_before(fd, self._size) == self._tail
-        start, lines = (self._size, self._lines) if intact and size >= self._size else (0, 0)
-        lines += line_files.count_newlines(fd, start, size)
-        ending = bytes_before(fd, size, line_files.CHUNK)
-        changed = lines < self._lines or not (start or self._has_tail(fd))
-        head = read_head(fd)  # Read the first line last, to detect a truncation meanwhile.
-        if same_inode and self._lines and self.position and not self._head.matches(head):
-            return False
-        if changed and self._head.matches(head):
-            self._handle_damage(lines, size, ending, rewind)
-        self._lines, self._head = lines, head
-        return True
-
-    def _handle_damage(
-        self, lines: int, size: int, ending: bytes, rewind: Rewind, repeated: Position = (0, 0)
-    ) -> None:
-        """Rewind `position` to rewrite the lines lost from a file that now has `lines` lines."""
-        if (lost := self._lines - lines) > 0:
-            self._warn(f"{self.path}: the file has lost {count(lost, 'line')}")
-        tail = _native.xxh64(ending[-TAIL:])
-        if self._lines:
-            delta = line_files.Delta(self._head, self._lines, lost, self._end[0] - size, ending)
-            delta = delta._replace(repeated=repeated, same_tail=tail == self._end[1])
-            self._rewind_to(rewind(self._position, delta))
-        self._lines, self._end = lines, (size, tail)
 
     # ---- The checkpoint file
 
     def _recover(self) -> None:
         saved, changed = self._checkpoints.read(self._warn), None
-        if self._audit:
-            self._audit.load(self._checkpoints.file.fileno(), saved)
         queue, position = (saved.queue, (saved.epoch, saved.seq)) if saved else ("", (0, 0))
-        if saved is None and self._choose_position and not self._position_of:
-            saved = describe(self.path, self._queue)  # The file may change while `resume` runs.
+        saved = self._load(saved)
         if self._choose_position is not None:
             self._position = self._choose_position(queue, position)
         elif queue == self._queue:
@@ -694,11 +532,9 @@ class RotatingFile:
             if saved.queue != self._queue:
                 self._warn(f"{self.path}: the file contains items from another queue, {queue}")
             self._head, self._end = Head(saved.head, saved.line), (saved.size, saved.tail)
-            self._start, self._saved = (saved.start_epoch, saved.start_seq), saved
-            self._rotated = saved.rotated
-            self._lines = saved.lines if self._rewind or self._audit else 0
-            if self._rewind is not None and self._position != position:
-                self._start = (0, 0)
+            self._saved, self._rotated, self._lines = saved, saved.rotated, saved.lines
+            moved = self._position != position
+            self._start = (0, 0) if moved else (saved.start_epoch, saved.start_seq)
             changed = self._find_interrupted_batch(saved)
             self._resuming = self._resuming and queue == self._queue and not self._has_gap()
         try:
@@ -708,16 +544,21 @@ class RotatingFile:
             if changed:  # Warn after _open()'s checks, because stderr may be this same file.
                 cause = "either another program changed the file, or a power cut undid those writes"
                 self._warn(f"{changed}: the last lines written are now missing or altered; {cause}")
-        if saved is None and self._position_of is not None:
-            last = line_files.last_position(self._fd, self._size, self._position_of)
-            if last is None:
-                self._start = line_files.newest_position(self.path, self._position_of) or (0, 0)
-            self._position = last or self._start
-            if self._audit and self.position:
-                self._audit.distrust()
-                self._lines = self._audit.adopt(self._fd, self._position[1], self._saved)
+        if saved is None:
+            self._find_position()
         # Write both slots, because the previous run may have stored another `synced` value.
         self._write_both_slots()
+
+    def _load(self, saved: Checkpoint | None) -> Checkpoint | None:
+        """Restore a subclass's state from `saved`, and return the checkpoint to recover from."""
+        return saved
+
+    def _has_gap(self) -> bool:
+        """Return whether entries are known to be missing from the file's start or middle."""
+        return False
+
+    def _find_position(self) -> None:
+        """Set `position` from the contents of the files, because there is no checkpoint."""
 
     def _write_both_slots(self) -> None:
         self._write_checkpoint()
@@ -788,10 +629,13 @@ class RotatingFile:
             generation=self._generation,
             rotated=self._rotated,
         )
-        if self._audit:
-            saved = self._audit.recorded_in(saved)
+        saved = self._complete(saved)
         self._end, self._saved = (saved.size, saved.tail), saved
         self._require_checkpoint()
         self._checkpoints.write(saved, flush=self._synced and not intent)
         if not intent:
             self._turn = saved.turn
+
+    def _complete(self, saved: Checkpoint) -> Checkpoint:
+        """Return a copy of the checkpoint `saved` with a subclass's state added."""
+        return saved

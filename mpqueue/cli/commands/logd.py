@@ -25,7 +25,8 @@ from mpqueue.cli.support.signals import Interrupts
 from mpqueue.codecs import Bytes, registry
 from mpqueue.codecs.encrypted import without_encryption
 from mpqueue.forward import Record, SinkRefused
-from mpqueue.forward.log_writer import LogFile, LogWriter
+from mpqueue.forward.log_file import LogFile
+from mpqueue.forward.log_writer import LogWriter
 from mpqueue.logging import record as records
 
 BATCH = 1024

@@ -14,7 +14,8 @@ from mpqueue._util.descriptors import Descriptor
 from mpqueue.forward import Forwarder
 from mpqueue.forward.file import LinesFile
 from mpqueue.forward.history import missing_records
-from mpqueue.forward.log_writer import LogFile, LogWriter
+from mpqueue.forward.log_file import LogFile
+from mpqueue.forward.log_writer import LogWriter
 from test_file_restores import Output, out
 
 pytestmark = pytest.mark.extended

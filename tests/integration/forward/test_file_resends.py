@@ -10,7 +10,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once
-from mpqueue._sinks.files.rotating_file import RotatingFile
+from mpqueue._sinks.files.audited_file import AuditedFile
 
 __all__ = ["forward_once"]  # a fixture
 
@@ -77,12 +77,12 @@ def test_a_line_that_is_removed_during_the_resend_is_reported(
     tmp_path: Path,
     ahead: int,
 ) -> None:
-    def remove_and_skip(file: RotatingFile, positions: list[tuple[int, int]]) -> None:
+    def remove_and_skip(file: AuditedFile, positions: list[tuple[int, int]]) -> None:
         patch.stop()
         shell(f"sed {positions[-1][1] + ahead}d o/F >edited; cat edited >o/F")
         file.skip(positions)
 
-    url, patch = f"file:{tmp_path}/o/F", mock.patch.object(RotatingFile, "skip", remove_and_skip)
+    url, patch = f"file:{tmp_path}/o/F", mock.patch.object(AuditedFile, "skip", remove_and_skip)
     open_queue().put_many([BODY] * ITEMS, atomic=False)
     forward_once(url)
     shell(f"sed -i {ITEMS - 1}d o/F")

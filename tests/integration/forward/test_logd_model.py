@@ -18,7 +18,8 @@ import mpqueue
 from instruments import size
 from mpqueue._core.forward_state import StateFile
 from mpqueue._model.forwarding import forward_file
-from mpqueue.forward.log_writer import LogFile, LogWriter
+from mpqueue.forward.log_file import LogFile
+from mpqueue.forward.log_writer import LogWriter
 from mpqueue.forward.reconcile import Reconciler
 from test_forward_model import LABEL, SMALL, Killed, World, event, simulation
 

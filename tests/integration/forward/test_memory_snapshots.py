@@ -21,7 +21,8 @@ from mpqueue._model.forwarding.omissions import Omissions
 from mpqueue._sinks.offsets import Sequencer
 from mpqueue.cli.support.exit_codes import DEAD_LETTERS
 from mpqueue.forward import Forwarder, Record, SinkRefused, SinkUnavailable, open_sink
-from mpqueue.forward.log_writer import LogFile, LogWriter
+from mpqueue.forward.log_file import LogFile
+from mpqueue.forward.log_writer import LogWriter
 
 pytestmark = pytest.mark.exhaustive
 

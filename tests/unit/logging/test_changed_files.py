@@ -15,11 +15,13 @@ import pytest
 
 import mpqueue
 from mpqueue._sinks.files.rotating_file import RotatingFile
+from mpqueue._sinks.files.text_log import Matcher, TextLog
 from mpqueue._util import sector_record
 from mpqueue.cli import main
 from mpqueue.cli.support import exit_codes
 from mpqueue.forward import Forwarder, forwarder, open_sink
-from mpqueue.forward.log_writer import LogFile, LogWriter
+from mpqueue.forward.log_file import LogFile
+from mpqueue.forward.log_writer import LogWriter
 
 pytestmark = pytest.mark.extended
 
@@ -408,7 +410,8 @@ def test_lines_from_before_a_deleted_ledger_are_rewritten(spool: Path, out: Path
 def test_a_line_that_is_appended_just_before_a_batch_is_not_damage(
     out: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with RotatingFile(out, "q", synced=False, rewind=lambda *_: pytest.fail("rewound")) as file:
+    matcher = Matcher(lambda *_: pytest.fail("rewound"), lambda *_: None, lambda last: last)
+    with TextLog(out, "q", matcher, synced=False) as file:
         write = file._write_all
         monkeypatch.setattr(file, "_write_all", lambda data: write(b"other\n" + data))
         for seq in (1, 2):
@@ -420,16 +423,16 @@ def test_logd_notices_a_copytruncate_while_it_counts_appended_lines(
     spool: Path, out: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def empty_and_count(*arguments: Any) -> bool:
-        monkeypatch.setattr(RotatingFile, "_count_lines", count_lines)
+        monkeypatch.setattr(TextLog, "_count_lines", count_lines)
         os.truncate(out, 0)
         return count_lines(*arguments)
 
-    count_lines = RotatingFile._count_lines
+    count_lines = TextLog._count_lines
     _write(spool, out, "01")
     shutil.copy(out, f"{out}.1")
     _write(spool, out, "23")
     out.write_text(out.read_text() + "#\n")
-    monkeypatch.setattr(RotatingFile, "_count_lines", empty_and_count)
+    monkeypatch.setattr(TextLog, "_count_lines", empty_and_count)
     assert (_write(spool, out, "4"), _text(out)) == (exit_codes.OK, "234")
 
 

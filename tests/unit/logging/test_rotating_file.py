@@ -17,8 +17,11 @@ import pytest
 
 from disk import Disk, SimulatedCrash
 from mpqueue._sinks.files import checkpoint, rotating_file
+from mpqueue._sinks.files.audited_file import AuditedFile
 from mpqueue._sinks.files.checkpoint import SLOT
+from mpqueue._sinks.files.line_audit import Audit
 from mpqueue._sinks.files.rotating_file import RotatingFile
+from mpqueue._sinks.files.text_log import Matcher, TextLog
 from mpqueue._util import descriptors
 
 PROOF = os.environ.get("MPQ_PROOF") == "1"
@@ -420,17 +423,22 @@ def test_new_files_keep_the_mode_and_owner(tmp_path: Path, moved: str) -> None:
 @pytest.mark.parametrize("alive", [True, False], ids=["while open", "between runs"])
 @pytest.mark.parametrize("copytruncate", [True, False])
 @pytest.mark.parametrize("kept", [1, 3], ids=["older copy", "complete copy"])
-@pytest.mark.parametrize("method", ["position_of", "rewind"])
+@pytest.mark.parametrize("kind", [AuditedFile, TextLog])
 @pytest.mark.parametrize("name", ["out.1", "out-20260101", "out.1.gz", "out-2026-01-01.xz"])
 def test_a_rotated_copy_is_recognized_by_its_first_line(
-    tmp_path: Path, name: str, method: str, kept: int, copytruncate: bool, alive: bool
+    tmp_path: Path, name: str, kind: type, kept: int, copytruncate: bool, alive: bool
 ) -> None:
-    methods = {
-        "position_of": lambda line: (1, int(line)) if line else None,
-        "rewind": lambda last, damage: (1, last[1] - damage.lines),
-    }
-    path, options = tmp_path / "out", {method: methods[method]}
-    file = _open(path, **options)
+    def open_file() -> RotatingFile:
+        if kind is TextLog:
+            matcher = Matcher(
+                lambda last, delta: (1, last[1] - delta.lines), mock.Mock(), lambda x: x
+            )
+            return TextLog(path, "queue", matcher, synced=False)
+        audit = Audit(str(path), lambda line: (1, int(line)) if line else None, lambda *_: [], 0)
+        return AuditedFile(str(path), "queue", audit, lambda _: pytest.fail("asked"), synced=False)
+
+    path = tmp_path / "out"
+    file = open_file()
     file.write(((1, number), b"%d\n" % number) for number in (1, 2, 3))
     compress = {"gz": gzip.compress, "xz": lzma.compress}.get(name[-2:], bytes)
     (tmp_path / name).write_bytes(compress(path.read_bytes()[: 2 * kept]))
@@ -439,7 +447,7 @@ def test_a_rotated_copy_is_recognized_by_its_first_line(
     path.write_bytes(b"")
     if not alive:
         file.close()
-        file = _open(path, **options)
+        file = open_file()
     with file:
         file.refresh()
         assert file.position == (1, kept)
@@ -506,8 +514,8 @@ def test_rotation_does_not_hide_a_truncation_during_the_batch(tmp_path: Path) ->
         os.truncate(out, 0)
         yield from [((1, 2), b"2\n"), ((1, 3), b"3\n")]
 
-    out, rewind = tmp_path / "out", mock.Mock(return_value=(0, 0))
-    with RotatingFile(out, "queue", synced=False, max_bytes=4, rewind=rewind) as file:
+    out, matcher = tmp_path / "out", Matcher(lambda *_: (0, 0), lambda *_: None, lambda last: last)
+    with TextLog(out, "queue", matcher, synced=False, max_bytes=4) as file:
         file.write([((1, 1), b"1\n")])
         with pytest.raises(OSError, match="has rotated or changed the file"):
             file.write(entries())
