@@ -373,9 +373,10 @@ class LogWriter(Forwarder):
         """
         file, end = self._state, position_of(last)
         # Estimate where the log now ends, assuming one line per record. `estimate` is the position
-        # before the first lost line, and `oldest` is the position before the file's first line.
-        estimate = file.ledger.rewind(end, max(0, delta.lines))
-        oldest = file.ledger.rewind(end, delta.expected)
+        # before the first lost line, and `oldest` is the position before the file's first record.
+        oldest = self._position_before_file(end, delta)
+        has_lines = delta.lines < delta.expected
+        estimate = file.ledger.rewind(end, max(0, delta.lines)) if has_lines else oldest
         start, trailing = self._last_remaining(end, delta)
         # Each branch computes `lost`, the number of missing lines that rewriting will not restore.
         if not start:  # No record was recognized in the log.
@@ -411,6 +412,21 @@ class LogWriter(Forwarder):
         if resume_after > start:
             self._count_as_lost(self._count_records(start, resume_after), _EMPTIED_TWICE)
         return offset_of(resume_after)
+
+    def _position_before_file(self, end: Position, delta: Delta) -> Position:
+        """Return a position before every record that was written to the changed file.
+
+        The file's number of lines is not enough to compute it, because the file may have lost lines
+        before. `delta.first` is not enough either, because it does not cover the records that a
+        restored file already had.
+        """
+        ledger = self._state.ledger
+        oldest = ledger.rewind(end, delta.expected)
+        for span in ledger.between(0, oldest) if delta.first else ():
+            if offset_of(span.last)[1] >= delta.first:
+                first = max(span.first, position_of((offset_of(span.first)[0], delta.first)))
+                return ledger.rewind(first - 1, 0)
+        return oldest
 
     def _exclude_foreign_lines(
         self, missing: int, trailing: int, after: Position, until: Position, delta: Delta
@@ -491,15 +507,18 @@ class LogWriter(Forwarder):
 
         Return the number of their lines that were not found, and the number of records that could
         not be searched for because the queue no longer stores them. If one of the records was the
-        log's first line (`delta.head`), the earlier records are not searched for.
+        log's first line (`delta.head`), the earlier records are not searched for, unless they were
+        written to the log later.
         """
         gone, wanted = self._count_records(after, until), Counter[int]()
-        started = False
+        started, previous = False, 0
         for batch in self._in_batches(self._stored(after, until)):
             gone -= len(batch)
             for each in batch:
+                started |= 0 < delta.first <= previous
                 if not started and (started := delta.head.matches(head_of(each.body))):
                     wanted.clear()  # The earlier records belong to an older file.
+                previous = each.offset[1]
                 wanted.update(map(hash, each.body[:-1].split(b"\n")))
 
         def subtract(file: BinaryIO) -> None:
@@ -531,10 +550,6 @@ class LogWriter(Forwarder):
                 return None
             self.lost_is_exact = False
         if found >= end:
-            self._warn(
-                f"{self._file.name}: the log was replaced by a file that has the last record but "
-                "not the first line; any lines that were removed from it are not counted as lost"
-            )
             return last
         return self._resume_after(found, "the log was replaced, and no rotated copy is next to it")
 

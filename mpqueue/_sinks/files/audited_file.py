@@ -151,7 +151,12 @@ class AuditedFile(RotatingFile):
         if self.position is None:
             return False
         last = line_files.last_position(self._fd, size, self._position_of)
-        self._position = min(self._position, last or (self._start if is_copy else self._position))
+        # An unchanged file ends before `position` if skip() has passed entries in rotated files.
+        if not (
+            last and self._audit.is_unchanged(self._fd, self._saved) and self._has_tail(self._fd)
+        ):
+            fallback = self._start if is_copy else self._position
+            self._position = min(self._position, last or fallback)
         return last is not None
 
     # ---- The checkpoint file

@@ -63,7 +63,9 @@ class Checkpoint(NamedTuple):
     # if unknown.
     generation: int = 0
     line: int = 0  # A hash of the data file's whole first line, or 0 if it is unknown.
-    first: int = 0  # The sequence number of the first entry that the data file must hold.
+    # For the file sink, the sequence number of the first entry that the data file must hold. For
+    # `mpqueue logd`, a lower bound on the sequence numbers in the file, or 0 if none is known.
+    first: int = 0
     mtime: int = 0  # The data file's modification time when it was last written or scanned.
     # The Unix time in microseconds at which the data file last reached its size limit. After a
     # rotation to a dated name, this is the time in that name.

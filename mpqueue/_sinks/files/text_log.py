@@ -29,6 +29,8 @@ class Delta(NamedTuple):
     lines: int  # The net number of lines that the file has lost.
     size: int  # The net number of bytes that the file has lost.
     ending: bytes  # The last CHUNK bytes of the file.
+    # No item with a lower sequence number was written to the file. It is 0 if that is unknown.
+    first: int
     # Whether the compared file is a copy that logrotate's copytruncate made of the output file.
     copytruncate: bool = False
     # If the file was emptied, the items up to this epoch and sequence number are not written to it
@@ -65,6 +67,7 @@ class TextLog(RotatingFile):
     ) -> None:
         """Open the file. `path`, `queue` and `options` are passed to `RotatingFile`."""
         self._matcher, self.was_restored = matcher, False
+        self._first = 0  # See `Delta.first`.
         super().__init__(path, queue, **options)
 
     @override
@@ -83,6 +86,8 @@ class TextLog(RotatingFile):
 
     @override
     def _note_entries(self, data: bytes, last: Position) -> None:
+        after = self._position[1] + 1
+        self._first = min(self._first or after, after)
         if self._lines or not self._size:
             self._lines += data.count(b"\n")
 
@@ -124,10 +129,18 @@ class TextLog(RotatingFile):
         if current and ending:  # The file may be a restored older log.
             status, saved_ns = descriptors.stat_first(self.path), self._checkpoints.modified_ns()
             older = status is not None and line_files.is_backdated(status, saved_ns)
-            if (located := self._matcher.locate(self._position, ending, older)) is not None:
+            located = self._matcher.locate(self._position, ending, older)
+            if located is None:
+                if not erased and (
+                    known_loss or rotated_copies.was_unlinked(self.path, self._file)
+                ):
+                    self._rewind_emptied()
+            elif not erased and (located == before or 0 < self._first <= located[1]):
+                # The file is a copy of the log without its first lines, as after `sed -i 1,400d`.
+                self._handle_damage(current.lines, current.size, ending)
+                return
+            else:
                 self._rewind_to(located)
-            elif not erased and (known_loss or rotated_copies.was_unlinked(self.path, self._file)):
-                self._rewind_emptied()
         if self._position == before and self._has_vanished():
             self._warn_assumed_rotation("move the remaining logs away")
 
@@ -161,7 +174,9 @@ class TextLog(RotatingFile):
         head = read_head(fd)  # Read the first line last, to detect a truncation meanwhile.
         if same_inode and self._lines and self.position and not self._head.matches(head):
             return False
-        if changed and self._head.matches(head):
+        if not self._head.matches(head):
+            self._first = 0
+        elif changed:
             self._handle_damage(lines, size, ending)
         self._lines, self._head = lines, head
         return True
@@ -180,11 +195,17 @@ class TextLog(RotatingFile):
         self._lines, self._end = lines, (size, tail)
 
     def _delta(self, lines: int, size: int, ending: bytes) -> Delta:
-        return Delta(self._head, self._lines, self._lines - lines, self._end[0] - size, ending)
+        lost = self._lines - lines, self._end[0] - size
+        return Delta(self._head, self._lines, *lost, ending, self._first)
 
     # ---- The checkpoint file
 
     @override
     def _load(self, saved: Checkpoint | None) -> Checkpoint | None:
+        self._first = saved.first if saved else 0
         # Describe the file now, because it can change while the `resume` callback examines it.
         return saved or describe(self.path, self._queue)
+
+    @override
+    def _complete(self, saved: Checkpoint) -> Checkpoint:
+        return saved._replace(first=self._first)

@@ -106,3 +106,23 @@ def test_a_rotated_file_does_not_hide_a_gap_after_a_resend(
     forward_once(url)
     shell("{ head -n -3 o/F; tail -n 2 o/F; } >edited; cat edited >o/F")
     assert f"from {ITEMS + 3} to {ITEMS + 3}" in forward_once(url, code=7)
+
+
+@pytest.mark.extended
+def test_a_resend_that_ends_in_rotated_files_is_not_repeated(
+    open_queue: OpenQueue, forward_once: ForwardOnce, shell: Callable[[str], object], tmp_path: Path
+) -> None:
+    q, url = open_queue(), f"file:{tmp_path}/o/F"
+    q.put(b"first")
+    forward_once(url)
+    shell("cp -a o backup")
+    q.put_many([b"later"] * 3)
+    forward_once(url)
+    q.put_many([BODY] * ITEMS, atomic=False)
+    q.purge()  # The queue no longer stores any of the items that it has sent.
+    forward_once(url)
+    shell("cp o/F o/F.1; cp -a backup/. o")
+    assert freed(q)[:4] == [1, 2, 3, 4]
+    forward_once(url)
+    shell("rm o/F.1")
+    assert " 0 lost" in forward_once(url)

@@ -1,5 +1,6 @@
-"""logd distinguishes a rotation from a restore that begins by renaming the log."""
+"""logd distinguishes a rotation from a restore or an edit of the log."""
 
+import re
 import subprocess
 from pathlib import Path
 
@@ -7,6 +8,7 @@ import pytest
 
 from conftest import OpenQueue
 from mpqueue.cli import main
+from mpqueue.cli.support import exit_codes
 
 
 @pytest.mark.parametrize(
@@ -30,4 +32,39 @@ def test_only_an_older_copy_is_completed(
     for step in ["true", *steps]:
         subprocess.run(["sh", "-ec", step], cwd=tmp_path, check=True)
         assert main(["logd", str(q.path), f"--file={log}", "--raw", "--until-empty"]) == 0
+    assert log.read_text().split() == list(expected)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("steps", "lost", "expected"),
+    [
+        (["sed -i 1,3d F"], [3], "defgh"),
+        (["sed -i '1,3d;$d' F"], [3], "defgh"),
+        (["sed -i 4,5d F", ": >F"], [2, 0], "abcdefgh"),
+        # The count is an upper bound. Here it includes the three records of the consumed file.
+        (["tail -5 F >t; cat t >F", "head -4 F >t; cat t >F"], [0, 6], "defgh"),
+    ],
+)
+def test_every_removed_line_is_rewritten_or_counted(
+    open_queue: OpenQueue,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    steps: list[str],
+    lost: list[int],
+    expected: str,
+) -> None:
+    def run(step: str) -> int:
+        subprocess.run(["sh", "-ec", step], cwd=tmp_path, check=True)
+        status = main(["logd", str(q.path), f"--file={log}", "--raw", "--until-empty"])
+        counted = sum(map(int, re.findall(r"lost at most (\d+)", capsys.readouterr().err)))
+        assert status == (exit_codes.CORRUPT if counted else exit_codes.OK)
+        return counted
+
+    q, log = open_queue(), tmp_path / "F"
+    q.put_many([b"rotated"] * 3)
+    run("true")
+    q.put_many([body.encode() for body in "abcdefgh"])
+    run("mv F consumed")
+    assert [run(step) for step in steps] == lost
     assert log.read_text().split() == list(expected)
