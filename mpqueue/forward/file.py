@@ -116,7 +116,8 @@ class LinesFile(BaseSink):
         self._found_every_record = False
         self._has_history = bool(source.receipt and source.confirmed)
         path, position_of = os.path.realpath(self._path), partial(offset_in, self._queue)
-        self._audit = Audit(path, position_of, source.sent, (source.confirmed or (0, 0))[1])
+        confirmed = (source.confirmed or (0, 0))[1]
+        self._audit = Audit(path, position_of, source.sent, confirmed, source.heartbeat)
         self._audit.checking, self._vanished_at = self._checking, None
         try:
             self._deletion.record()
@@ -320,7 +321,7 @@ class LinesFile(BaseSink):
 
     def _offsets_after_gap(self, first: Offset) -> Iterator[Offset]:
         try:
-            return self._audit.survivors(first) if self._file else iter(())
+            return self._audit.survivors(first)
         except OSError as error:
             raise SinkUnavailable(str(error)) from error
 

@@ -47,7 +47,15 @@ from mpqueue._model.forwarding.ledger import Change, Ledger, Position, offset_of
 from mpqueue._model.forwarding.omissions import Omissions
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.files.checkpoint import read_rotated
-from mpqueue._sinks.files.line_files import CHUNK, endings, head_of, names_of, read, summarize
+from mpqueue._sinks.files.line_files import (
+    CHUNK,
+    LineReader,
+    endings,
+    head_of,
+    names_of,
+    read,
+    summarize,
+)
 from mpqueue._sinks.files.text_log import Delta, Matcher
 from mpqueue._sinks.offsets import Offsets
 from mpqueue._util.descriptors import stat_first
@@ -522,8 +530,11 @@ class LogWriter(Forwarder):
                 wanted.update(map(hash, each.body[:-1].split(b"\n")))
 
         def subtract(file: BinaryIO) -> None:
-            wanted.subtract(key for line in file if (key := hash(line[:-1])) in wanted)
+            wanted.subtract(
+                key for line in reader.lines(file) if (key := hash(line[:-1])) in wanted
+            )
 
+        reader = LineReader(self._heartbeat)
         for name in names_of(self._file.address)[: 3 if delta.copytruncate else 2]:
             read(name, subtract)
         return (+wanted).total(), gone

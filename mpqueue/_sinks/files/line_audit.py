@@ -66,14 +66,17 @@ class Audit:
         position_of: Callable[[bytes], line_files.Position | None],
         sent: Callable[[int, int], Sequence[Span]],
         confirmed: int,
+        heartbeat: Callable[[], object],
     ) -> None:
         """Prepare to check the output file `path`.
 
         `position_of` extracts the epoch and sequence number from a line. `sent(after, until)`
         returns the ranges of items that were written between two sequence numbers. `confirmed` is
-        the sequence number of the last item whose write succeeded.
+        the sequence number of the last item whose write succeeded. `heartbeat` is called regularly
+        while the files are searched.
         """
         self._path, self.position_of, self._sent = path, position_of, sent
+        self._reader = line_files.LineReader(heartbeat)
         self.first = self.mtime = self.stamp = 0
         self.checking = False
         # The positions that the last search found in the current file and in all files, or None if
@@ -142,16 +145,19 @@ class Audit:
 
     def _search(self) -> tuple[Runs, Runs]:
         def scan(file: BinaryIO) -> Runs:
-            found = map(position_of, filter(None, map(self.position_of, file)))
+            found = map(position_of, self._positions(file))
             return _joined(sorted(_joined((each, each) for each in found)))
 
         files = [line_files.read(name, scan) or [] for name in line_files.names_of(self._path)]
         self._survivors = files[0], _joined(sorted(chain.from_iterable(files)))
         return self._survivors
 
+    def _positions(self, file: BinaryIO) -> Iterator[line_files.Position]:
+        return filter(None, map(self.position_of, self._reader.lines(file)))
+
     def _scan(self, file: BinaryIO) -> tuple[int, Runs]:
         mtime = os.fstat(file.fileno()).st_mtime_ns
-        runs = _joined((seq, seq) for _, seq in filter(None, map(self.position_of, file)))
+        runs = _joined((seq, seq) for _, seq in self._positions(file))
         return mtime, _joined(sorted(runs))
 
     def adopt(self, fd: int, until: int, saved: Checkpoint | None) -> int:

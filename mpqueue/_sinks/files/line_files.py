@@ -23,6 +23,7 @@ DATED = re.compile(r"\.\d{8}-\d{6}-\d{6}")  # Matches the dated names that `rota
 # it is closed.
 _NFS_DELETED = re.compile(r"(.*)/\.nfs[0-9a-f]+", re.DOTALL)
 _TRUNCATE_WAIT_S = 300  # How long to postpone a rotation if logrotate may be copying the file.
+_HEARTBEAT_BYTES = 16 << 20  # Parsing this many bytes of short lines takes about a second.
 _MAGIC = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")
 
 
@@ -163,8 +164,32 @@ def read[T](name: str, function: Callable[[BinaryIO], T]) -> T | None:
             try:
                 with import_module(module).open(raw) as file:
                     return function(file)
-            except Exception:  # Each module has its own exceptions for a corrupt file.
-                return None
+            except Exception as error:
+                if _is_decompression_error(error):
+                    return None
+                raise
+
+
+def _is_decompression_error(error: Exception) -> bool:
+    # Compare names, because Python may have been built without some of the modules.
+    kind = type(error).__module__.lstrip("_").removeprefix("compression.")
+    return kind in ("zlib", "lzma", "zstd") or isinstance(error, (OSError, EOFError, ImportError))
+
+
+class LineReader:
+    """Reads the lines of files, and calls `heartbeat` regularly during a long search."""
+
+    def __init__(self, heartbeat: Callable[[], object]) -> None:
+        self._heartbeat, self._unreported = heartbeat, 0
+
+    def lines(self, file: BinaryIO) -> Iterator[bytes]:
+        """Yield the remaining lines of `file`."""
+        while lines := file.readlines(CHUNK):
+            yield from lines
+            self._unreported += sum(map(len, lines))
+            if self._unreported >= _HEARTBEAT_BYTES:
+                self._unreported = 0
+                self._heartbeat()
 
 
 def summarize(

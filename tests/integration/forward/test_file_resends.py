@@ -1,6 +1,7 @@
 """A resend to a file counts only the items that neither the queue nor the files have."""
 
 import subprocess
+import traceback
 from collections.abc import Callable
 from pathlib import Path
 from unittest import mock
@@ -11,6 +12,7 @@ import mpqueue
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once
 from mpqueue._sinks.files.audited_file import AuditedFile
+from mpqueue.forward import Forwarder, open_sink
 
 __all__ = ["forward_once"]  # a fixture
 
@@ -126,3 +128,40 @@ def test_a_resend_that_ends_in_rotated_files_is_not_repeated(
     forward_once(url)
     shell("rm o/F.1")
     assert " 0 lost" in forward_once(url)
+
+
+@pytest.mark.extended
+def test_strict_predicts_the_outcome_of_a_resend(
+    open_queue: OpenQueue, forward_once: ForwardOnce, shell: Callable[[str], object], tmp_path: Path
+) -> None:
+    q, url = open_queue(), f"file:{tmp_path}/o/F"
+    q.put_many([BODY] * ITEMS, atomic=False)
+    forward_once(url)
+    stored = ITEMS - len(freed(q))
+    shell(f"sed -i {freed(q)[1]}d o/F")
+    message = forward_once(url, "--acked", "resend", "--strict", code=5)
+    assert "at most 1 item was lost" in message and f"the other {stored} of" in message
+    message = forward_once(url, "--acked", "resend", code=5)
+    assert f" {stored} resent, at most 1 lost" in message
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("compress", ["true", "gzip -1 o/F.1"])
+def test_a_long_search_sends_heartbeats(
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    shell: Callable[[str], object],
+    tmp_path: Path,
+    compress: str,
+) -> None:
+    def stop_during_search() -> None:
+        if any(frame.name == "absent" for frame in traceback.extract_stack()):
+            raise RuntimeError("heartbeat")
+
+    q, url = open_queue(), f"file:{tmp_path}/o/F"
+    q.put(b"first")
+    forward_once(url)
+    shell(f"cp -a o/F.mark mark; mv mark o/F.mark; mv o/F o/F.1; {compress}")
+    often = mock.patch("mpqueue._sinks.files.line_files._HEARTBEAT_BYTES", 1)
+    with often, pytest.raises(RuntimeError, match="heartbeat"):
+        Forwarder(q, open_sink(url)).run(once=True, heartbeat=stop_during_search)

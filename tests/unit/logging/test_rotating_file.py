@@ -434,7 +434,7 @@ def test_a_rotated_copy_is_recognized_by_its_first_line(
                 lambda last, delta: (1, last[1] - delta.lines), mock.Mock(), lambda x: x
             )
             return TextLog(path, "queue", matcher, synced=False)
-        audit = Audit(str(path), lambda line: (1, int(line)) if line else None, lambda *_: [], 0)
+        audit = Audit(str(path), lambda x: (1, int(x)) if x else None, lambda *_: [], 0, lambda: 0)
         return AuditedFile(str(path), "queue", audit, lambda _: pytest.fail("asked"), synced=False)
 
     path = tmp_path / "out"
