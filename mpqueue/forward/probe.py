@@ -402,7 +402,9 @@ class Prober:
         before, state, rejects = self._file.state, plan.state, self._sink._rejects_receipt
         self.questions = self.questions._replace(switching=bool(before.sink))
         switch = Switch.begin(before, plan, self._ledger, self._queue.uuid)
-        found = {uuid: self._look_up(uuid, state) for uuid in switch.uuids}
+        found, starts = {}, {}
+        for uuid in switch.uuids:
+            found[uuid], starts[uuid] = self._look_up(uuid, state), self._omissions.saved.start
         switch = switch.observing(found)
         # If the sink does not recognize the last run's receipt, the sink is a different database.
         # That test is valid only if the queue's name and UUID are unchanged, because a receipt also
@@ -411,7 +413,8 @@ class Prober:
             self._is_elsewhere = rejects(before.receipt)
         if any(found.values()):
             last = self._file.last_receipts.get(self._key(state.target))
-            return Probe.of(switch.resume(found, self._departures(), last, rejects))
+            start = starts[switch.uuid]
+            return Probe.of(switch.resume(found, start, self._departures(), last, rejects))
         self.questions = self.questions._replace(renaming=switch.keeps_address)
         if (acked := self.questions.acked) is None and not switch.keeps_address:
             return Probe(state, (), unused=True)

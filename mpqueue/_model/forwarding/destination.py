@@ -128,6 +128,7 @@ class Switch(NamedTuple):
     def resume(
         self,
         found: Mapping[str, Position],
+        start: Position,
         departures: Departures,
         last: LastReceipt | None,
         is_rejected: Callable[[int], bool],
@@ -136,14 +137,20 @@ class Switch(NamedTuple):
 
         Args:
             found: The position of the destination's last record for each of the queue's UUIDs.
+            start: The destination's `Omissions.start` for the queue's current UUID.
             departures: The bases of every destination that has been used.
             last: The receipt that was saved when the forwarder last left this destination.
             is_rejected: Returns whether a receipt belongs to another table, stream or file.
         """
         state, uuid, stored = self.state, self.uuid, max(found.values())
-        # Ignore any ranges that the operator skipped with --acked skip, because that choice applied
-        # only to the previous destination.
-        bases, receipt = resume(without_skips(self.sent), uuid, state.name, stored)
+        # The choice --acked skip applies only to the destination for which it was made. The new
+        # address leads to that destination if it has the newest record, and if its first record
+        # followed the skipped ones.
+        skipped = max((base.position for base in self.sent if not base.uuid), default=0)
+        is_same = skipped <= start and found[uuid] >= self.ledger.confirmed > skipped
+        keeps_skips = is_same and self.before.name == state.name
+        sent = self.sent if keeps_skips else without_skips(self.sent)
+        bases, receipt = resume(sent, uuid, state.name, stored)
         if is_rejected(receipt):
             # `receipt` describes another table, stream or file. Use `last`, the receipt saved when
             # the forwarder left this destination, but only if the destination has no records after

@@ -216,21 +216,29 @@ class Evidence:
             return classify(self)[1]
         return _find_fault(self) or "the stream's leader may have changed since the last check"
 
-    def explain(self, stream: str, subject: str, gap: tuple[Offset, int] | None, items: str) -> str:
+    def explain(
+        self, stream: str, subject: str, gap: tuple[Offset, int] | None, items: str, later: str
+    ) -> str:
         """Return the error message that asks the operator whether to resend missing items.
 
         `gap` identifies the last message before the missing ones, as ((epoch, seq) of its item,
         sequence number in the NATS stream). It is AT_START if no such message is known, and None
-        if the subject has no messages. `items` describes all missing items, if they are known.
+        if the subject has no messages. `items` describes the missing items, if they are known.
+        `later` names any newer items that may be missing too, and that `items` omits.
         """
         repair = (
             "If a replica was down while the stream's settings changed, first restart it with an "
             "empty disk, because it may discard messages. "
         ) * self.replicas_in_doubt
+        also = later and (
+            f"The subject may lack {later}, which will be resent or counted as lost even with "
+            "--acked skip. "
+        )
         if self.leader_is_intact:
+            extent = "no gap between its messages" if later else "every message"
             return (
-                f"the leader of the stream {stream} has every message on the subject {subject}, "
-                "but the forwarder refused the stream earlier and cannot check the other replicas. "
+                f"the leader of the stream {stream} has {extent} on the subject {subject}, but the "
+                f"forwarder refused the stream earlier and cannot check the other replicas. {also}"
                 f"{repair}Then pass --acked skip; resending would not repair a replica"
             )
         if self.displaced and len(self.running) > 1:
@@ -248,7 +256,7 @@ class Evidence:
         elif gap:
             missing = describe_gap(gap[0])
             missing += f" (stream sequence {gap[1]})" if gap[1] else ""
-        total = items and f"In total, {items}. "
+        total = (items and f"{'Among the older items' if later else 'In total'}, {items}. ") + also
         return (
             f"the stream {stream} {missing} on the subject {subject}. {total}Items that readers "
             f"have not processed may be missing, because {self.reason}. {repair}If readers have "

@@ -39,14 +39,22 @@ class Missing(NamedTuple):
     # items before the oldest stored message, because each purge of the stream adds to those items
     # and would otherwise invalidate the operator's choice.
     extent: str = ""
+    # The range of items after those that were searched, such as "items 5 to 9", or "". They are
+    # resent whichever value of --acked the operator chooses.
+    later: str = ""
 
     def with_missed(self, missed: int) -> Missing:
-        """Return a copy whose phrases also say that the NATS consumers missed `missed` messages.
+        """Return a copy that also says that the NATS consumers missed `missed` messages.
 
         The phrases are unchanged if `missed` is 0.
         """
         phrase = f"the consumers have missed at least {count(missed, 'message')}" if missed else ""
-        return Missing(*(", and ".join(filter(None, (each, phrase))) for each in self))
+        items, extent = (", and ".join(filter(None, (each, phrase))) for each in self[:2])
+        return Missing(items, extent, self.later)
+
+    def explain(self, seen: Evidence, stream: str, subject: str, gap: Gap | None) -> str:
+        """Return the error message that asks the operator whether to resend these items."""
+        return seen.explain(stream, subject, gap, self.items, self.later)
 
 
 def ask(source: Source, seen: Evidence, missing: Missing) -> str | None:
@@ -191,8 +199,13 @@ class GapSearch:
 
         The operator must be told about every gap, because --acked skip dismisses all of them.
         """
+        later = ""
+        if spans := self.source.sent(until[1], end := self.seen.confirmed[1]):
+            first = offset_of(spans[0].first)[1]
+            later = f"items {first} to {end}" if first < end else f"item {end}"
         if self.seen.corrupt or self.seen.leader_is_intact:
-            return Missing()  # Reading the leader's messages would not show which are missing.
+            # Reading the leader's messages would not show which are missing.
+            return Missing(later=later)
         read_all = self._is_unlisted or self.saved.repaired or self.receipt < 0
         deleted = None if read_all or self.seen.lost else (await list_deleted())[1]
         sent = self.source.sent
@@ -203,7 +216,7 @@ class GapSearch:
         # message. Read the oldest message after the search, so that `inner` excludes such a gap.
         oldest = None if readers_remove else await self.messages.next_link(1)
         inner = [spans for after, spans in listed.items() if oldest and after >= oldest.offset]
-        return Missing(_describe([*listed.values()]), _describe(inner))
+        return Missing(_describe([*listed.values()]), _describe(inner), later)
 
     async def locate_repair(self, confirmed_is_intact: bool) -> Gap:
         """Return the message after which an interrupted resend of missing items must continue.

@@ -717,7 +717,7 @@ class NatsSubject(BaseSink):
         """
         missing = missing.with_missed(seen.missed)
         if (choice := ask(self._source, seen, missing)) is None:
-            refusal = self._refusal(seen.explain(self._stream, self._subject, gap, missing.items))
+            refusal = self._refusal(missing.explain(seen, self._stream, self._subject, gap))
             reported: dict[str, Any] = {"reason": seen.reason, "missed": seen.missed}
             refusal._annotate = partial(consumers.amend, self._subject, **reported)
             raise refusal

@@ -80,6 +80,7 @@ _CLUSTER_ERRORS: dict[str, type[Exception]] = {
     "ASK": errors.AskError,
     "MOVED": errors.MovedError,
     "CLUSTERDOWN": errors.ClusterDownError,
+    "TRYAGAIN": errors.TryAgainError,
 }
 _REFUSALS = ("NOAUTH", "WRONGPASS")
 _DENIED = (errors.AuthenticationError, errors.AuthorizationError, errors.NoPermissionError)
@@ -627,10 +628,11 @@ def sink_error(error: BaseException, reached: bool, key: str = "the stream's key
             f"Redis Cluster has moved the stream's slot to {error.host}:{error.port}; the next "
             "attempt looks up the slot's primary again"
         )
-    if isinstance(error, errors.AskError):
+    if isinstance(error, (errors.AskError, errors.TryAgainError)):
+        target = f" to {error.host}:{error.port}" if isinstance(error, errors.AskError) else ""
         return SinkUnavailable(
-            f"Redis Cluster is migrating the stream's slot to {error.host}:{error.port}; if the "
-            "migration was interrupted, run redis-cli --cluster fix"
+            f"Redis Cluster is migrating the stream's slot{target}; if the migration was "
+            "interrupted, run redis-cli --cluster fix"
         )
     if isinstance(error, (errors.ClusterDownError, errors.SlotNotCoveredError)):
         return SinkUnavailable(_CLUSTER_DOWN)

@@ -264,6 +264,9 @@ def test_a_skip_for_the_other_replicas_does_not_dismiss_a_gap_on_the_leader(
     forward_once(replica.url, code=7)
     replica.call(lambda js: limit_age(js, 0))
     assert "has every message" in forward_once(replica.url, *option, code=7)
+    restart_without(replica, 5)
+    text = forward_once(replica.url, *option, code=7)
+    assert "may lack item 5," in text and "every message" not in text
     restart_without(replica, 3)
     assert "has a gap after item 2" in forward_once(replica.url, "--acked=skip", code=7)
     forward_once(replica.url, "--acked=skip")

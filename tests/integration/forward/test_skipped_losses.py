@@ -1,13 +1,17 @@
 """`--acked skip` dismisses only the loss that an error has shown."""
 
 import asyncio
+from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
+import mpqueue
 from brokers import Nats, Redis
 from conftest import OpenQueue
-from forward_rig import ForwardOnce, broker, forward_once
+from forward_rig import ForwardOnce, bodies, broker, forward_once
+from mpqueue.forward import Forwarder, open_sink
 from mpqueue.forward.nats.chain import list_breaks
 from test_nats_removals import create_stream, nats, restart_without, server
 from test_refusals import Schema, postgres, schema
@@ -181,3 +185,49 @@ def test_a_skip_does_not_dismiss_nats_corruption_after_the_error(
     assert NOT_APPLIED in forward_once(nats.url, "--acked=skip", code=7)
     forward_once(nats.url, "--acked=skip")
     forward_once(nats.url)
+
+
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+def test_another_url_for_the_same_broker_keeps_a_skip(
+    broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    q, alias = open_queue(), broker.url.replace("127.0.0.1", "localhost")
+    q.put_many([b"old"] * 5)
+    forward_once(f"file:{tmp_path}/old")
+    for url, options in (broker.url, ["--acked=skip"]), (alias, []):
+        q.put(b"new")
+        forward_once(url, *options)
+    with broker.client() as client:
+        client.flushall()
+    assert " 2 resent, 0 lost" in forward_once(alias)
+    assert bodies(broker, q) == [b"new"] * 2
+
+
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+def test_a_skip_does_not_apply_to_a_former_broker_that_has_the_newest_item(
+    broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    q = open_queue()
+    q.put_many([b"old"] * 5)
+    forward_once(broker.url)
+    q.put(b"unacked")
+    stop = mock.patch.object(mpqueue.Consumer, "ack_many", side_effect=KeyboardInterrupt)
+    with stop, pytest.raises(KeyboardInterrupt):
+        Forwarder(q, open_sink(broker.url)).run(once=True)
+    assert "1 sent" in forward_once(f"file:{tmp_path}/other", "--acked=skip")
+    forward_once(broker.url)
+    with broker.client() as client:
+        client.flushall()
+    assert " 6 resent, 0 lost" in forward_once(broker.url)
+
+
+def test_the_error_names_the_items_after_the_end_of_a_restored_nats_stream(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    create_stream(nats)
+    open_queue().put_many([b"x"] * 8)
+    forward_once(nats.url)
+    restart_without(nats, 1, 6, 7, 8)
+    text = forward_once(nats.url, code=7)
+    assert "lacks up to 1 item: 1." in text and "may lack items 6 to 8," in text
+    assert " 3 resent" in forward_once(nats.url, "--acked=skip")

@@ -191,6 +191,15 @@ def test_a_moved_slot_is_not_blamed_on_the_url() -> None:
     assert "URL" not in text
 
 
+@pytest.mark.parametrize("reply", ["ASK 1 other:7000", "TRYAGAIN Multiple keys request"])
+def test_a_slot_migration_names_the_remedy(reply: str) -> None:
+    from redis.exceptions import ResponseError
+
+    from mpqueue.forward.redis.primary import sink_error
+
+    assert "redis-cli --cluster fix" in str(sink_error(ResponseError(reply), reached=True))
+
+
 def test_an_option_may_precede_the_url(open_queue: OpenQueue) -> None:
     (q := open_queue()).put(b"1")
     assert main(["forward", q.path, "--once", "exec:cat"]) == 0
