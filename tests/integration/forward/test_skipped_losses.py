@@ -191,7 +191,8 @@ def test_a_skip_does_not_dismiss_nats_corruption_after_the_error(
 def test_another_url_for_the_same_broker_keeps_a_skip(
     broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
 ) -> None:
-    q, alias = open_queue(), broker.url.replace("127.0.0.1", "localhost")
+    (tmp_path / "alias").symlink_to(broker.url.removeprefix("redis+unix://"))
+    q, alias = open_queue(), f"redis+unix://{tmp_path}/alias"
     q.put_many([b"old"] * 5)
     forward_once(f"file:{tmp_path}/old")
     for url, options in (broker.url, ["--acked=skip"]), (alias, []):
