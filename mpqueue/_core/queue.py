@@ -403,10 +403,11 @@ class Queue[T = bytes](_native.Queue[T], StdlibMixin[T]):
         """Return the number of ready items. `len(q)` also counts delayed and in-flight items.
 
         Raises:
+            UnfinishedTasks: See empty().
             OSError: See stats().
             Closed: See stats().
         """
-        return self._ready_count.count(self)
+        return self._note_poll(self._ready_count.count(self))
 
     def _depth_and_unfinished(self) -> tuple[int, int]:
         stats = self._stats()

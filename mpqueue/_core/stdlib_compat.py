@@ -7,7 +7,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from types import BuiltinFunctionType, EllipsisType
+from types import BuiltinFunctionType, CodeType, EllipsisType
 from typing import TYPE_CHECKING, Any
 
 from mpqueue._checks import call_stack, unwinding
@@ -39,8 +39,9 @@ DEADLOCK_SECONDS = 30.0
 PUT_WARN_SECONDS = 5.0
 PUT_WARNING = (
     "%s: a put is waiting for space, and no item has been acked for %g seconds. It will keep "
-    "waiting. Check that a consumer is running. If the consumer is itself waiting for this put, "
-    "raise the queue's limit, put into another queue, or set a timeout"
+    "waiting. Check that a consumer is running. A consumer that uses get() must call task_done() "
+    "or open the queue with auto_ack=True. If the consumer is itself waiting for this put, raise "
+    "the queue's limit, put into another queue, or set a timeout"
 )
 
 consuming_handles: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
@@ -131,6 +132,8 @@ class StdlibMixin[T = bytes]:
             raise TypeError(f"auto_ack must be True or False, not {auto_ack!r}")
         self._auto_ack = auto_ack
         self._ready_count = ReadyCount()
+        # The places in the application at which qsize() or empty() has found a ready item.
+        self._poll_sites: set[tuple[CodeType, int]] = set()
         # Both dicts are keyed by process_key(), so that a forked child does not use its parent's
         # consumer, unfinished items or lock.
         self._tasks: dict[int, Tasks] = {}
@@ -176,6 +179,23 @@ class StdlibMixin[T = bytes]:
     def _exhausted(self) -> bool:
         """Return whether there is no space even for the smallest item."""
         return self.full()
+
+    def _note_poll(self, ready: int) -> int:
+        """Return `ready`, the result of the calling qsize(), after checking for a stall.
+
+        In a loop such as `if not q.empty(): q.get()`, get() is no longer called once unacked items
+        fill the queue, so get() cannot report that stall. Such a loop is recognized by a call that
+        has found items before and now finds none.
+        """
+        caller = sys._getframe()
+        while caller.f_back and caller.f_globals.get("__name__", "").startswith("mpqueue."):
+            caller = caller.f_back
+        site = caller.f_code, caller.f_lasti
+        if ready:
+            self._poll_sites.add(site)
+        elif site in self._poll_sites and (tasks := self._tasks.get(process_key())):
+            tasks.poll_failed(self)
+        return ready
 
     def _put_blocked(self) -> None:
         """Raise if a put that is waiting for space is deadlocked, or warn if the queue is stalled.
@@ -237,7 +257,7 @@ class StdlibMixin[T = bytes]:
         """Return the error for a put that would wait forever, and restart the timer of _stall()."""
         self._self_blocked = 0.0, 0.0, 0
         duration = (
-            f"at least {NO_PROGRESS_S:g} seconds"
+            f"at least {NO_PROGRESS_S:g} seconds, until a delayed item is due,"
             if self._quick_stats().delayed_items
             else "forever"
         )
@@ -577,5 +597,9 @@ class StdlibMixin[T = bytes]:
 
         As with `queue.Queue`, get() may block even if the result is false. For example, an item
         whose last attempt crashed counts as ready until a consumer dead-letters it.
+
+        Raises:
+            UnfinishedTasks: The calling thread has polled for 30 seconds while items that still
+                need a task_done() call fill the queue.
         """
         return self.qsize() == 0

@@ -22,13 +22,11 @@ import math
 import sys
 import threading
 import time
-from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from itertools import islice
 from types import CodeType
 from typing import TYPE_CHECKING, Any
-from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, ref
+from weakref import WeakSet, WeakValueDictionary, ref
 
 from mpqueue._checks import blame, call_stack, executors, uncommitted, unwinding
 from mpqueue._checks.background_work import refuse_early_task_done
@@ -38,6 +36,7 @@ from mpqueue._core.iteration import ack_on_read, release_if_interrupted
 from mpqueue._core.kept_items import KeptItems, release_all
 from mpqueue._core.stall import item_due_soon, out_of_space
 from mpqueue._core.surplus_calls import SurplusCalls
+from mpqueue._core.task_items import TaskItems
 from mpqueue._core.task_leases import SUSPENDED, lease_timeout, set_leases
 from mpqueue._core.task_matching import (
     Call,
@@ -129,10 +128,7 @@ class Tasks(FastTasks):
         # called get() again. Each maps to the serial number of its get() call.
         self._workers: dict[ThreadState, int] = {}
         self._worker_ended = False  # Whether a thread has ended while it was in `_workers`.
-        # For each asyncio task, the items that it received through `await to_thread(q.get)`. Each
-        # is paired with the number of puts that the process had started at that get(), so that
-        # task_done() can check that the later puts have finished.
-        self._task_items: WeakKeyDictionary[Any, deque[tuple[Any, int]]] = WeakKeyDictionary()
+        self._task_items = TaskItems(self._lock)
         self._handed_off = False  # Whether a thread without an item has ever called task_done().
         self._flow = TaskFlow()
         self._surplus = SurplusCalls()
@@ -144,6 +140,7 @@ class Tasks(FastTasks):
         # None, unless unacked items are blocking a get() or put(). It is then a pair: the total
         # number of get() and task_done() calls so far, and the time when that total last changed.
         self._stall: tuple[int, float] | None = None
+        self._refused_at = -1  # That total when get() last raised UnfinishedTasks.
         self._warned = self._warned_of_leases = False
         self.ended_by_ctrl_c = False  # Whether an uncaught KeyboardInterrupt is ending the process.
         _instances.add(self)
@@ -268,25 +265,9 @@ class Tasks(FastTasks):
         self._last_caller, thread.got_at = stack.caller, stack.sites(_CALLERS_KEPT)
         if stack.task:
             self._surplus.note_get(stack.task)
-            items = self._task_items.setdefault(stack.task, deque())
-            items.append((item, uncommitted.puts_started()))
-            self._only_item(stack.task)  # Called only to prune the task's settled items.
+            self._task_items.add(stack.task, item, uncommitted.puts_started())
         self._track(item)
         return value
-
-    def _only_item(self, task: Any) -> tuple[Any, int] | None:
-        """Return `(item, puts_started() at its get())` if `task` has exactly one unsettled item.
-
-        Otherwise, return None. A task can have thousands of items, so the search stops at the
-        second unsettled one. The settled items that it passes are removed from `_task_items`.
-        """
-        if not (items := task and self._task_items.get(task)):
-            return None
-        with self._lock:
-            entries = (items.popleft() for _ in range(len(items)))
-            found = list(islice((entry for entry in entries if not entry[0].settled), 2))
-            items.extend(found)
-        return found[0] if len(found) == 1 else None
 
     def _track(self, item: Any) -> None:
         """Record that get() is returning an item to this thread. fast_tasks.c also calls this."""
@@ -364,6 +345,8 @@ class Tasks(FastTasks):
         self._leave_fast_path()
         if item is not None:
             release_if_interrupted(item, error)
+        if error is UnfinishedTasks:
+            self._refused_at = self.delivered + self.finished
         thread = self._local.state
         self._workers.pop(thread, None)
         # A Ctrl-C that ended this get() interrupted no work on an item. Save the current count of
@@ -405,6 +388,10 @@ class Tasks(FastTasks):
         never called, or nack the interrupted items if too many have accumulated.
         """
         deadline = deadline_after(timeout)
+        # A worker that logs every exception and calls get() again must not spin.
+        if self._refused_at == self.delivered + self.finished:
+            self._refused_at = -1
+            time.sleep(min(time_left(deadline), STALL_WARN_SECONDS))
         if self._deferred_calls:
             self._pause_to_balance(queue, deadline)
             if self._pause_scale > 1:
@@ -464,8 +451,8 @@ class Tasks(FastTasks):
         # reject new work at that point, so a part of the job may never have run.
         if caught_ctrl_c or verdict is Verdict.INTERRUPTED or is_exiting_after_ctrl_c():
             found = unwinding.interruption()
-        if self._task_items and found is None:
-            item, puts = self._only_item(stack.task or call_stack.calling_task()) or (None, 0)
+        if self._task_items.by_task and found is None:
+            item, puts = self._task_items.only(stack.task or call_stack.calling_task()) or (None, 0)
             if item is not None and (value is ... or value is item.value):
                 uncommitted.refuse_uncommitted(puts)
         # Executors reject work while the program stops, and refuse_rejected() below then raises
@@ -701,6 +688,17 @@ class Tasks(FastTasks):
             stats = queue._quick_stats()
             expects_item = not stats.ready_items and item_due_soon(self.consumer, stats)
             self._check_stall(queue, stats, math.inf, expects_item)
+
+    def poll_failed(self, queue: StdlibMixin[Any]) -> None:
+        """Warn or raise if this thread polls for an item that its own unacked items keep out.
+
+        Unless task_done() calls seem to be missing, only warn, because the caller may be a slow job
+        that displays the queue's size.
+        """
+        if self._count and self._local.state in self._workers:
+            stats = queue._quick_stats()
+            with suppress(*() if self._may_owe_acks() else (UnfinishedTasks,)):
+                self._check_stall(queue, stats, 0, stats.delayed_items > 0)
 
     def _check_stall(
         self, queue: StdlibMixin[Any], stats: Stats, left: float, expects_item: bool

@@ -387,7 +387,8 @@ class StoreQueue[T = bytes](ProducerMixin[T]):
         with self._state_lock:
             role = self._own_consumer()
             in_flight = len(role._in_flight) if role else 0
-            return max(0, self._depth - in_flight - self._count_delayed())
+            ready = max(0, self._depth - in_flight - self._count_delayed())
+        return self._note_poll(ready)
 
     def _expire_leases(self) -> None:
         """End the deliveries whose lease has expired, unless this thread already holds the lock."""

@@ -23,7 +23,7 @@ import mpqueue
 FUNCTIONS = [
     "_core.batch:Batch._commit",
     "_core.kept_items:KeptItems.retry_dead_letters",
-    "_core.tasks:Tasks._only_item",
+    "_core.task_items:TaskItems.only",
     "_core.tasks:Tasks._pause_to_balance",
     "_pool.scheduler:Scheduler.close",
     "_pool.supervisor:Supervisor.run",

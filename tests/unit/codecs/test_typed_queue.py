@@ -539,7 +539,9 @@ def _malicious_bodies(marker: Path) -> list[bytes]:
     plain = pickle.dumps(MaliciousPickle(marker))
     saved = io.BytesIO()
     numpy.save(saved, numpy.array([MaliciousPickle(marker)], dtype=object), allow_pickle=True)
-    bodies = [plain, pickle.dumps(MaliciousPickle(marker), 0), saved.getvalue(), b"\xc7" + plain]
+    bodies = [plain, pickle.dumps(MaliciousPickle(marker), 0), saved.getvalue()]
+    # Without the padding, a pickle of 130 bytes would form a valid MessagePack extension.
+    bodies.append(b"\xc7" + plain + bytes(130))
     return bodies + [zstd.compress(body) for body in bodies]
 
 

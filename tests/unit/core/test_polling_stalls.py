@@ -1,0 +1,69 @@
+"""A missing task_done() call is reported to a consumer that polls, and causes no busy loop."""
+
+import time
+import warnings
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+from unittest import mock
+
+import pytest
+
+import mpqueue
+from test_task_done import REMEDIES, Open, no_grace, opener
+
+__all__ = ["no_grace", "opener"]  # fixtures
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*closed with")
+
+
+@pytest.mark.usefixtures("no_grace")
+@pytest.mark.parametrize("has_items", [lambda q: not q.empty(), lambda q: q.qsize()])
+@pytest.mark.parametrize("deferred", [0, 1])
+def test_polling_a_queue_that_is_full_of_unacked_items_raises(
+    opener: Open, has_items: Callable[[Any], object], deferred: int
+) -> None:
+    with opener(capacity=5) as q:
+        q.put_many([b"job"] * 5)
+        for _ in range(5):
+            assert has_items(q)
+            q.get()
+        for _ in range(deferred):
+            q.task_done()
+        with pytest.warns(RuntimeWarning), pytest.raises(mpqueue.UnfinishedTasks, match=REMEDIES):
+            has_items(q)
+        assert len(q) == 5
+
+
+@pytest.mark.usefixtures("no_grace")
+def test_a_slow_job_and_a_monitor_may_display_the_size(opener: Open) -> None:
+    def size() -> int:
+        return int(q.qsize())
+
+    with opener(capacity=1) as q, ThreadPoolExecutor(1) as monitor:
+        q.put(b"first")
+        assert monitor.submit(size).result() == 1
+        q.get()
+        assert (q.qsize(), q.empty(), monitor.submit(size).result()) == (0, True, 0)
+        q.task_done()
+        q.put(b"second")
+        q.get()
+        with warnings.catch_warnings(action="ignore"):
+            assert size() == 0
+        q.task_done()
+
+
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")
+@pytest.mark.parametrize(("timeout", "pause"), [(None, 1), (0, 0)])
+def test_get_pauses_before_it_repeats_the_error(
+    opener: Open, timeout: float | None, pause: float
+) -> None:
+    with opener(capacity=1) as q, mock.patch("mpqueue._core.tasks.SLOW_WARN_SECONDS", 0):
+        q.put(b"job")
+        q.get()
+        with mock.patch("mpqueue._core.tasks.time", wraps=time) as clock:
+            clock.sleep = mock.Mock()
+            for _ in range(3):
+                with pytest.raises(mpqueue.UnfinishedTasks):
+                    q.get(timeout=timeout)
+        assert clock.sleep.call_args_list == [mock.call(pause)] * 2
