@@ -67,3 +67,13 @@ def test_get_pauses_before_it_repeats_the_error(
                 with pytest.raises(mpqueue.UnfinishedTasks):
                     q.get(timeout=timeout)
         assert clock.sleep.call_args_list == [mock.call(pause)] * 2
+
+
+@pytest.mark.usefixtures("no_grace")
+def test_a_monitor_is_not_blamed_for_a_worker_that_has_ended(opener: Open) -> None:
+    with opener(capacity=1) as q:
+        q.put(b"job")
+        for expected in 1, 0:
+            assert q.qsize() == expected
+            with ThreadPoolExecutor(1) as worker:
+                worker.submit(q.get if expected else int).result()
