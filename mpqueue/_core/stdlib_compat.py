@@ -599,7 +599,7 @@ class StdlibMixin[T = bytes]:
         whose last attempt crashed counts as ready until a consumer dead-letters it.
 
         Raises:
-            UnfinishedTasks: The calling thread has polled for 30 seconds while items that still
-                need a task_done() call fill the queue.
+            UnfinishedTasks: The calling thread has polled for five minutes while items from get()
+                fill the queue, and task_done() has never been called.
         """
         return self.qsize() == 0

@@ -34,7 +34,7 @@ from mpqueue._checks.task_flow import TaskFlow, Verdict
 from mpqueue._checks.value_flow import failed_on_result
 from mpqueue._core.iteration import ack_on_read, release_if_interrupted
 from mpqueue._core.kept_items import KeptItems, release_all
-from mpqueue._core.stall import item_due_soon, out_of_space
+from mpqueue._core.stall import NO_PROGRESS_S, item_due_soon, out_of_space
 from mpqueue._core.surplus_calls import SurplusCalls
 from mpqueue._core.task_items import TaskItems
 from mpqueue._core.task_leases import SUSPENDED, lease_timeout, set_leases
@@ -62,6 +62,7 @@ POLL_SECONDS = 0.1
 WARN_ITEMS = 1000
 UNACKED_MAX = 32768  # get() normally withholds items once this many are unacked, to limit memory.
 _AT_LIMIT = "get() has reached its limit of {:,} unacked items"
+_FULL = "unacked items fill the queue"
 STALL_WARN_SECONDS = 1.0
 SLOW_WARN_SECONDS = 30.0
 # An ack is deferred if task_done() does not say which item is finished. Deferred acks are applied
@@ -140,7 +141,8 @@ class Tasks(FastTasks):
         # None, unless unacked items are blocking a get() or put(). It is then a pair: the total
         # number of get() and task_done() calls so far, and the time when that total last changed.
         self._stall: tuple[int, float] | None = None
-        self._refused_at = -1  # That total when get() last raised UnfinishedTasks.
+        self._polled = 0, 0.0  # The same kind of pair, for poll_failed().
+        self._refused_at = -1  # The number of calls when get() last raised UnfinishedTasks.
         self._warned = self._warned_of_leases = False
         self.ended_by_ctrl_c = False  # Whether an uncaught KeyboardInterrupt is ending the process.
         _instances.add(self)
@@ -345,8 +347,7 @@ class Tasks(FastTasks):
         self._leave_fast_path()
         if item is not None:
             release_if_interrupted(item, error)
-        if error is UnfinishedTasks:
-            self._refused_at = self.delivered + self.finished
+        self._refused_at = self.delivered + self.finished if error is UnfinishedTasks else -1
         thread = self._local.state
         self._workers.pop(thread, None)
         # A Ctrl-C that ended this get() interrupted no work on an item. Save the current count of
@@ -390,7 +391,6 @@ class Tasks(FastTasks):
         deadline = deadline_after(timeout)
         # A worker that logs every exception and calls get() again must not spin.
         if self._refused_at == self.delivered + self.finished:
-            self._refused_at = -1
             time.sleep(min(time_left(deadline), STALL_WARN_SECONDS))
         if self._deferred_calls:
             self._pause_to_balance(queue, deadline)
@@ -690,15 +690,23 @@ class Tasks(FastTasks):
             self._check_stall(queue, stats, math.inf, expects_item)
 
     def poll_failed(self, queue: StdlibMixin[Any]) -> None:
-        """Warn or raise if this thread polls for an item that its own unacked items keep out.
+        """Warn if this thread keeps polling for an item while unacked items fill the queue.
 
-        Unless task_done() calls seem to be missing, only warn, because the caller may be a slow job
-        that displays the queue's size.
+        The caller may only be displaying the queue's size or waiting for slow jobs. Therefore raise
+        UnfinishedTasks only after NO_PROGRESS_S, and only if task_done() has never been called.
         """
-        if self._count and self._local.state in self._workers:
-            stats = queue._quick_stats()
-            with suppress(*() if self._may_owe_acks() else (UnfinishedTasks,)):
-                self._check_stall(queue, stats, 0, stats.delayed_items > 0)
+        if not self._count or self._local.state not in self._workers or self._relies_on_leases():
+            return
+        if self._polled[0] != (progress := self.delivered + self.finished):
+            self._polled = progress, monotonic()
+        seconds = monotonic() - self._polled[1]
+        if seconds < (SLOW_WARN_SECONDS if self.finished else STALL_WARN_SECONDS):
+            return
+        may_end = self._others_working() or queue._quick_stats().delayed_items
+        if not may_end and out_of_space(queue):
+            self._warn(_FULL)
+            if seconds >= NO_PROGRESS_S and not self.finished:
+                raise UnfinishedTasks(self._explain(_FULL))
 
     def _check_stall(
         self, queue: StdlibMixin[Any], stats: Stats, left: float, expects_item: bool
@@ -719,7 +727,7 @@ class Tasks(FastTasks):
             stall = self._stall = progress, now
         prolonged = now - stall[1] >= SLOW_WARN_SECONDS
         noticeable = now - stall[1] >= STALL_WARN_SECONDS
-        problem = _AT_LIMIT.format(UNACKED_MAX) if withheld else "unacked items fill the queue"
+        problem = _AT_LIMIT.format(UNACKED_MAX) if withheld else _FULL
         if self._others_working():  # Another thread may still finish the items, so only warn.
             if prolonged and (withheld or self.deferred):
                 self._warn(problem)

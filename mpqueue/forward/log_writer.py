@@ -400,8 +400,8 @@ class LogWriter(Forwarder):
         elif start == end and (not trailing or (delta.same_tail and not delta.lines)):
             # The end of the log is intact, so only earlier lines can be missing.
             lost = delta.lines
-            # After a rotation by copytruncate, the missing lines may all be another program's.
-            if delta.copytruncate:
+            # The missing lines may all be another program's, such as a header.
+            if delta.copytruncate or delta.replaced:
                 lost = min(lost, sum(self._count_absent(oldest, end, delta)))
         else:  # The log was truncated or changed after the record at `start`.
             lost = delta.lines + trailing - self._count_lines(start, end)
@@ -514,9 +514,9 @@ class LogWriter(Forwarder):
         """Search the log and its newest rotated files for the records in (after, until].
 
         Return the number of their lines that were not found, and the number of records that could
-        not be searched for because the queue no longer stores them. If one of the records was the
-        log's first line (`delta.head`), the earlier records are not searched for, unless they were
-        written to the log later.
+        not be searched for because the queue no longer stores them. The records before the one
+        that was the log's first line (`delta.head`) normally belong to an older file, and are
+        ignored. They count only if `delta.first` shows that logd has rewritten them to this file.
         """
         gone, wanted = self._count_records(after, until), Counter[int]()
         started, previous = False, 0
@@ -539,16 +539,16 @@ class LogWriter(Forwarder):
             read(name, subtract)
         return (+wanted).total(), gone
 
-    def _locate(self, last: Offset, ending: bytes, backdated: bool) -> Offset | None:
+    def _locate(self, last: Offset, delta: Delta, backdated: bool) -> Offset | None:
         """Return the offset of the last record in a file that has replaced the log.
 
         Return None if the file appears to be a new log and not an older copy. Return (0, 0) if it
         may be an older copy but no record is found, so that every record counts as missing.
 
-        `last` is the offset of the last record written, and `ending` is the file's last bytes.
-        `backdated` is true if the file seems to have been restored with an old modification time.
+        `last` is the offset of the last record written, and `delta` compares the file with the
+        log. `backdated` is true if the file seems to have been restored with an old mtime.
         """
-        file, end = self._state, position_of(last)
+        file, end, ending = self._state, position_of(last), delta.ending
         found = self._find(ending)
         if not found:
             is_header = b"\n" not in ending[:-1]
@@ -560,7 +560,18 @@ class LogWriter(Forwarder):
             if may_be_new and (is_header or (comparable and self._stores_all(0, end))):
                 return None
             self.lost_is_exact = False
+        elif delta.expected and self._position_before_file(end, delta) < found <= end:
+            runs = (matched for at, _, matched, _ in self._matches(ending) if at == found)
+            if next(runs, 0) >= _RESTORED_RECORDS:  # The log was edited, as by `sed -i 1,400d`.
+                self._warn(f"{self._file.name}: the log's first lines were changed or removed")
+                return self._rewind(last, delta)
+        if found >= end and not delta.expected:  # The caller has already handled the old lines.
+            return last
         if found >= end:
+            self._warn(
+                f"{self._file.name}: the log was replaced by a file that has the last record but "
+                "not the first line; any lines that were removed from it are not counted as lost"
+            )
             return last
         return self._resume_after(found, "the log was replaced, and no rotated copy is next to it")
 

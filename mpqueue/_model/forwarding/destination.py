@@ -143,9 +143,9 @@ class Switch(NamedTuple):
             is_rejected: Returns whether a receipt belongs to another table, stream or file.
         """
         state, uuid, stored = self.state, self.uuid, max(found.values())
-        # The choice --acked skip applies only to the destination for which it was made. The new
-        # address leads to that destination if it has the newest record, and if its first record
-        # followed the skipped ones.
+        # --acked skip applies only to the destination for which it was passed. Two signs together
+        # show that the new address leads to that same destination: it has the last confirmed
+        # record, and it reports that it never received the skipped ones (`start`).
         skipped = max((base.position for base in self.sent if not base.uuid), default=0)
         is_same = skipped <= start and found[uuid] >= self.ledger.confirmed > skipped
         keeps_skips = is_same and self.before.name == state.name

@@ -151,7 +151,8 @@ class AuditedFile(RotatingFile):
         if self.position is None:
             return False
         last = line_files.last_position(self._fd, size, self._position_of)
-        # An unchanged file ends before `position` if skip() has passed entries in rotated files.
+        # After skip(), the entry at `position` can be in a rotated file. If the file is unchanged,
+        # it has therefore lost nothing, even if it ends with an earlier entry.
         if not (
             last and self._audit.is_unchanged(self._fd, self._saved) and self._has_tail(self._fd)
         ):

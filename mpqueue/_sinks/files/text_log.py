@@ -36,6 +36,7 @@ class Delta(NamedTuple):
     # If the file was emptied, the items up to this epoch and sequence number are not written to it
     # again, because they were already rewritten after an earlier loss.
     repeated: Position = (0, 0)
+    replaced: bool = False  # Whether the file has a different first line than before.
     same_tail: bool = False  # Whether the file's last 64 bytes match the hash in the checkpoint.
 
 
@@ -48,9 +49,9 @@ class Matcher(NamedTuple):
 
     # Runs if the log has lost lines. It also receives a description of the change.
     rewind: Callable[[Position, Delta], Position]
-    # Runs if the log was replaced and no rotated copy is found. It also receives the replacement's
-    # last bytes, and whether its mtime is backdated. It returns None if the file is a new log.
-    locate: Callable[[Position, bytes, bool], Position | None]
+    # Runs if the log was replaced and no rotated copy is found. It also receives a comparison with
+    # the new file, and whether that file's mtime is backdated. It returns None for a new log.
+    locate: Callable[[Position, Delta, bool], Position | None]
     # Runs if the log should be new, to check whether it is really a restored older copy.
     recognize: Callable[[Position], Position]
 
@@ -68,6 +69,7 @@ class TextLog(RotatingFile):
         """Open the file. `path`, `queue` and `options` are passed to `RotatingFile`."""
         self._matcher, self.was_restored = matcher, False
         self._first = 0  # See `Delta.first`.
+        self._keeps_first = False  # Whether the file that replaced the log has its entries.
         super().__init__(path, queue, **options)
 
     @override
@@ -129,18 +131,13 @@ class TextLog(RotatingFile):
         if current and ending:  # The file may be a restored older log.
             status, saved_ns = descriptors.stat_first(self.path), self._checkpoints.modified_ns()
             older = status is not None and line_files.is_backdated(status, saved_ns)
-            located = self._matcher.locate(self._position, ending, older)
-            if located is None:
-                if not erased and (
-                    known_loss or rotated_copies.was_unlinked(self.path, self._file)
-                ):
-                    self._rewind_emptied()
-            elif not erased and (located == before or 0 < self._first <= located[1]):
-                # The file is a copy of the log without its first lines, as after `sed -i 1,400d`.
-                self._handle_damage(current.lines, current.size, ending)
-                return
-            else:
+            delta = self._delta(current.lines, current.size, ending)._replace(replaced=True)
+            if (located := self._matcher.locate(self._position, delta, older)) is not None:
                 self._rewind_to(located)
+                self._keeps_first = True
+                return
+            if not erased and (known_loss or rotated_copies.was_unlinked(self.path, self._file)):
+                self._rewind_emptied()
         if self._position == before and self._has_vanished():
             self._warn_assumed_rotation("move the remaining logs away")
 
@@ -175,7 +172,7 @@ class TextLog(RotatingFile):
         if same_inode and self._lines and self.position and not self._head.matches(head):
             return False
         if not self._head.matches(head):
-            self._first = 0
+            self._first, self._keeps_first = self._first if self._keeps_first else 0, False
         elif changed:
             self._handle_damage(lines, size, ending)
         self._lines, self._head = lines, head

@@ -256,7 +256,7 @@ class Evidence:
         elif gap:
             missing = describe_gap(gap[0])
             missing += f" (stream sequence {gap[1]})" if gap[1] else ""
-        total = (items and f"{'Among the older items' if later else 'In total'}, {items}. ") + also
+        total = also + (items and f"{'Apart from those' if later else 'In total'}, {items}. ")
         return (
             f"the stream {stream} {missing} on the subject {subject}. {total}Items that readers "
             f"have not processed may be missing, because {self.reason}. {repair}If readers have "

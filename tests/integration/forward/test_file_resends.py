@@ -165,3 +165,17 @@ def test_a_long_search_sends_heartbeats(
     often = mock.patch("mpqueue._sinks.files.line_files._HEARTBEAT_BYTES", 1)
     with often, pytest.raises(RuntimeError, match="heartbeat"):
         Forwarder(q, open_sink(url)).run(once=True, heartbeat=stop_during_search)
+
+
+@pytest.mark.extended
+def test_an_older_file_with_a_gap_is_not_trusted_as_a_copy(
+    open_queue: OpenQueue, forward_once: ForwardOnce, shell: Callable[[str], object], tmp_path: Path
+) -> None:
+    url = f"file:{tmp_path}/o/F"
+    open_queue().put_many([b"x"] * 9)
+    forward_once(url)
+    shell("sed -i '3d;6,$d' o/F; mv o/F o/F.1")
+    forward_once(url, "--acked", "resend")
+    shell("touch -d yesterday o/F.1; : >o/F")
+    forward_once(url, code=7)
+    assert " 9 resent, 0 lost" in forward_once(url, "--acked", "resend")

@@ -4,6 +4,7 @@ import time
 import warnings
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from typing import Any
 from unittest import mock
 
@@ -17,12 +18,15 @@ __all__ = ["no_grace", "opener"]  # fixtures
 pytestmark = pytest.mark.filterwarnings("ignore:.*closed with")
 
 
-@pytest.mark.usefixtures("no_grace")
 @pytest.mark.parametrize("has_items", [lambda q: not q.empty(), lambda q: q.qsize()])
 @pytest.mark.parametrize("deferred", [0, 1])
-def test_polling_a_queue_that_is_full_of_unacked_items_raises(
+def test_polling_a_queue_that_is_full_of_unacked_items_warns_and_may_raise(
     opener: Open, has_items: Callable[[Any], object], deferred: int
 ) -> None:
+    def poll_at(seconds: float) -> None:
+        with mock.patch("mpqueue._core.tasks.monotonic", return_value=seconds):
+            assert not has_items(q)
+
     with opener(capacity=5) as q:
         q.put_many([b"job"] * 5)
         for _ in range(5):
@@ -30,8 +34,12 @@ def test_polling_a_queue_that_is_full_of_unacked_items_raises(
             q.get()
         for _ in range(deferred):
             q.task_done()
-        with pytest.warns(RuntimeWarning), pytest.raises(mpqueue.UnfinishedTasks, match=REMEDIES):
-            has_items(q)
+        poll_at(1000)  # A single call never warns, however long ago the last get() was.
+        with pytest.warns(RuntimeWarning, match=REMEDIES):
+            poll_at(1030 if deferred else 1001)
+        poll_at(1299)
+        with nullcontext() if deferred else pytest.raises(mpqueue.UnfinishedTasks, match=REMEDIES):
+            poll_at(1300)
         assert len(q) == 5
 
 

@@ -42,6 +42,8 @@ def test_only_an_older_copy_is_completed(
         (["sed -i 1,3d F"], [3], "defgh"),
         (["sed -i '1,3d;$d' F"], [3], "defgh"),
         (["sed -i 4,5d F", ": >F"], [2, 0], "abcdefgh"),
+        (["sed -i 1d F", "sed -i '1,2d;$d' F"], [1, 2], "defgh"),
+        (["mv F moved; echo g >F"], [0], "gh"),
         # The count is an upper bound. Here it includes the three records of the consumed file.
         (["tail -5 F >t; cat t >F", "head -4 F >t; cat t >F"], [0, 6], "defgh"),
     ],
@@ -68,3 +70,13 @@ def test_every_removed_line_is_rewritten_or_counted(
     run("mv F consumed")
     assert [run(step) for step in steps] == lost
     assert log.read_text().split() == list(expected)
+
+
+@pytest.mark.extended
+def test_the_removal_of_a_header_is_not_a_loss(open_queue: OpenQueue, tmp_path: Path) -> None:
+    q, log = open_queue(), tmp_path / "F"
+    q.put_many([b"a", b"b", b"c"])
+    for step in "echo header >F", "sed -i 1d F":
+        subprocess.run(["sh", "-ec", step], cwd=tmp_path, check=True)
+        assert main(["logd", str(q.path), f"--file={log}", "--raw", "--until-empty"]) == 0
+    assert log.read_text().split() == list("abc")
