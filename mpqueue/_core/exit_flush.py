@@ -12,7 +12,7 @@ from typing import Any
 from weakref import ref
 
 from mpqueue import _native
-from mpqueue._core import tasks
+from mpqueue._core import task_tracker
 from mpqueue._util import log
 from mpqueue.exceptions import MpqueueError, QueueRemoved
 
@@ -39,7 +39,7 @@ def _flush_all() -> None:
             pass  # This is normal for a queue in a temporary directory that was already deleted.
         except (MpqueueError, OSError) as error:
             log.warn("the flush at exit failed, so recent puts may not be on disk: %s", error)
-    tasks.warn_at_exit()
+    task_tracker.warn_at_exit()
 
 
 def _hook_multiprocessing() -> None:

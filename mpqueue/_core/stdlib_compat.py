@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 from mpqueue._checks import call_stack, unwinding
 from mpqueue._core.ready_count import ReadyCount
 from mpqueue._core.stall import NO_PROGRESS_S
-from mpqueue._core.tasks import SLOW_WARN_SECONDS, STALL_WARN_SECONDS, TOO_MANY, Tasks
+from mpqueue._core.task_tracker import TOO_MANY
+from mpqueue._core.tasks import SLOW_WARN_SECONDS, STALL_WARN_SECONDS, Tasks
 from mpqueue._native import process_key
 from mpqueue._util import blocked_puts, log, threads
 from mpqueue._util.deadlines import deadline_after, monotonic, time_left
@@ -107,6 +108,7 @@ class StdlibMixin[T = bytes]:
     # of progress_of() at that check).
     _self_blocked = (0.0, 0.0, 0)
     _stall_check_at = 0.0  # The monotonic time of the next check in _warn_if_stalled().
+    _was_busy = False  # Whether get() has raised ConsumerBusy.
     _warned_in_join = False
     _warned_in_reserve = False
 
@@ -161,6 +163,16 @@ class StdlibMixin[T = bytes]:
                         raise
             return tasks
 
+    def _take_role_or_pause(self, timeout: float | None) -> Tasks:
+        """Call _take_role(). Pause before a repeated failure, so that a retry loop cannot spin."""
+        try:
+            return self._take_role()
+        except ConsumerBusy:
+            if self._was_busy:
+                time.sleep(min(time_left(deadline_after(timeout)), STALL_WARN_SECONDS))
+            self._was_busy = True
+            raise
+
     def _counter_stats(self) -> Stats:
         """Return stats(), but skip the slow scan that a long backlog would need.
 
@@ -209,7 +221,7 @@ class StdlibMixin[T = bytes]:
         elif (self._auto_ack or not tasks.unfinished) and not _expects_signal():
             self._refuse_deadlock()
         else:
-            tasks.put_blocked(self)
+            tasks.put_blocked(self, _sleeps_alone() and not _expects_signal())
         self._warn_if_stalled()
 
     def _refuse_blocked_loop(self) -> None:
@@ -382,7 +394,8 @@ class StdlibMixin[T = bytes]:
             timeout = 0
         elif timeout is not None:
             check_timeout(timeout)
-        value: T = (self._tasks.get(process_key()) or self._take_role()).get(self, timeout)
+        tasks = self._tasks.get(process_key()) or self._take_role_or_pause(timeout)
+        value: T = tasks.get(self, timeout)
         return value
 
     def get_nowait(self) -> T:

@@ -140,7 +140,7 @@ def reason_for(failure: str) -> str:
     """Return the dead-letter reason for an item whose work raised the exception named `failure`."""
     reason = f"{failure} was raised before task_done()"
     if failure in _FROM_GET:
-        remedy = f"call task_done() in `except {_FROM_GET[failure]}`, not `finally`"
+        remedy = f"call task_done() in an `except {_FROM_GET[failure]}` that does not re-raise"
         reason += f" (if the work had finished, {remedy})"
     return reason
 

@@ -284,7 +284,7 @@ CONTROL = Layout(
     "lease_timeout_ns:Q dead_retain_ns:Q max_segments:I keep_segments:I interval_items:I "
     "durability:I max_attempts:I backoff_count:I backoff_ns:16Q backoff_jitter:I "
     "~consumer_select:Q consumer:Q consumer_opens:Q expired_leases:Q dead_items:Q moved_items:Q "
-    "held_attempts:Q unfinished_items:Q retry_turn_seq:Q ~consumer_record:256s "
+    "held_attempts:Q unfinished_items:Q retry_turn_seq:Q exempt_items:Q ~consumer_record:256s "
     "~delivered_items:Q redelivered_items:Q nacked_items:Q loss_events:Q reserved_items:Q "
     "read_position:Q read_seq:Q active_held_position:Q blocked_on_claim:Q "
     "cursor_writes:Q unreclaimed:Q corrupt_saved:Q corrupt_skipped:Q "

@@ -146,7 +146,8 @@ def free_bytes_by_limit(control: Control, backlog: int, depth: int) -> dict[str,
     average = sizing.expected_frame(backlog, depth, control.tail["bytes"], control.tail["items"])
     free = {}
     if values["capacity"]:
-        free["capacity"] = max(0, values["capacity"] - depth) * average
+        exempt = min(depth, values["exempt_items"]) if values["consumer"] else 0
+        free["capacity"] = max(0, values["capacity"] + exempt - depth) * average
     if values["max_bytes"]:
         free["max_bytes"] = max(0, values["max_bytes"] - backlog)
     return {**free, "max_segments": _free_in_segments(control, average)}

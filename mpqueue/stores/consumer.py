@@ -306,6 +306,12 @@ class StoreConsumer[T = bytes](IterationMixin[T]):
     ) -> tuple[StoreItem[T] | None, int, bool, bool]:
         return self._role._reserve_range(first, end)
 
+    def _set_exempt(self, count: int) -> None:
+        """Set how many items in flight do not count toward the queue's capacity."""
+        with (queue := self._role.queue)._state_lock:
+            self._role.exempt, queue._wants_space = count, False
+            queue._space.notify_all()
+
     def _set_unfinished(self, count: int) -> None:
         """Ignore `count`, the number of acked items that are still being processed.
 

@@ -88,6 +88,11 @@ class ProducerMixin[T = bytes](StdlibMixin[T]):
         def _check(self, writes: bool = False) -> None: ...
         def _own_consumer(self) -> Any: ...
 
+    def _counted(self) -> int:
+        """Return the number of items that count toward `capacity`."""
+        role = self._own_consumer()
+        return max(0, self._depth - int(role.exempt)) if role else self._depth
+
     @overload
     def put(
         self,
@@ -284,7 +289,7 @@ class ProducerMixin[T = bytes](StdlibMixin[T]):
         seqs: list[int] = []
         at = 0
         while at < len(bodies):
-            remaining = len(bodies) if self.capacity is None else self.capacity - self._depth
+            remaining = len(bodies) if self.capacity is None else self.capacity - self._counted()
             limit = max(1, min(remaining, layout.BATCH_MAX))
             # Wait for space only if this part is a single item. A larger part was sized to the free
             # space, so if it no longer fits, the loop tries again with a smaller one.
@@ -476,7 +481,7 @@ class ProducerMixin[T = bytes](StdlibMixin[T]):
                     raise Sealed(f"{self.path}: this handle was shut down; open the queue again")
                 left = time_left(deadline)
                 expired = left == 0
-                fits = not values or self._depth + len(values) <= capacity
+                fits = not values or self._counted() + len(values) <= capacity
                 if fits and (not full or expired or not self._must_yield(len(values), woken_at)):
                     break
                 if not full:

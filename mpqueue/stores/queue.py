@@ -438,7 +438,7 @@ class StoreQueue[T = bytes](ProducerMixin[T]):
         return self._exhausted() or bool(getattr(self.store, "_is_full", bool)())
 
     def _exhausted(self) -> bool:
-        return self.capacity is not None and self._depth >= self.capacity
+        return self.capacity is not None and self._counted() >= self.capacity
 
     def __len__(self) -> int:
         return self._depth

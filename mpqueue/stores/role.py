@@ -49,6 +49,8 @@ def _unreserve_all[T](items: list[StoreItem[T]], _: object = None) -> None:
 class Role[T = bytes](SettleMixin[T]):
     """The implementation of a `StoreConsumer`."""
 
+    exempt = 0  # The number of items in flight that do not count toward the queue's capacity.
+
     # ---- reserving
 
     @defer_signals(lambda item, _: item._unreserve())

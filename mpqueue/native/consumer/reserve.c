@@ -563,6 +563,18 @@ mpq_status mpq_set_unfinished(struct mpq_consumer *consumer, uint64_t count,
     return status;
 }
 
+mpq_status mpq_set_exempt(struct mpq_consumer *consumer, uint64_t count, struct mpq_error *error)
+{
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
+    struct mpq_control *control = consumer->queue->control;
+    mpq_store(control->exempt_items, count);
+    /* As in mpq_resolve_commit(), a producer must not miss both the new value and the wakeup. */
+    atomic_thread_fence(memory_order_seq_cst);
+    mpq_wake(consumer->queue, &control->space_event, &control->space_waiting);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status;
+}
+
 mpq_status mpq_consumer_at_end(struct mpq_consumer *consumer, bool *at_end, struct mpq_error *error)
 {
     *at_end = false;

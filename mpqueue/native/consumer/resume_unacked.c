@@ -64,6 +64,7 @@ static mpq_status load_state(struct mpq_consumer *consumer, struct mpq_error *er
     mpq_store(control->active_held_position, 0);
     mpq_store(control->blocked_on_claim, 0);
     mpq_store(control->unfinished_items, 0);
+    mpq_store(control->exempt_items, 0);
     mpq_store(control->isolated_until_ns, 0);
     status = mpq_cursor_attach(consumer, error);
     const uint64_t held_items = record->held_items;

@@ -693,9 +693,9 @@ struct mpq_control {
     _Atomic uint64_t unfinished_items; /* gauge: items that get() acked, awaiting task_done() */
     /* After a consumer restart, an item that has failed repeatedly waits until the unread items
      * below this sequence number have been delivered (see ack/fairness.c). Later consumers reuse
-     * the number, because choosing a new one at each restart could keep the item waiting forever.
-     * If the field is 0, the next consumer chooses the number. */
+     * a nonzero value, because choosing a new one at each restart could starve the item. */
     _Atomic uint64_t retry_turn_seq;
+    _Atomic uint64_t exempt_items; /* gauge: unacked items that do not count toward `capacity` */
     alignas(MPQ_LINE) struct mpq_consumer_record consumer_record[2];
     alignas(MPQ_LINE) _Atomic uint64_t delivered_items; /* written only by the consumer */
     _Atomic uint64_t redelivered_items;

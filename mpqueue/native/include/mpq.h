@@ -457,6 +457,10 @@ struct mpq_range {
  * item before acking it, or join() in another process could return too early. */
 [[nodiscard]] mpq_status mpq_set_unfinished(struct mpq_consumer *consumer, uint64_t count,
                                             struct mpq_error *error);
+/* Sets the number of items in flight that do not count toward `capacity`, because their work is
+ * finished although they cannot be acked yet. Wakes the producers that are waiting for space. */
+[[nodiscard]] mpq_status mpq_set_exempt(struct mpq_consumer *consumer, uint64_t count,
+                                        struct mpq_error *error);
 /* Reserves up to `count` items, sets *taken to their number, and copies them into `buffer` if they
  * fit. Returns MPQ_OK if it reserved at least one. max_bytes, unless 0, limits the total size of
  * the bodies, but a batch's first item may exceed it. Set `continued` to extend a batch that an

@@ -120,7 +120,7 @@ MPQ_INLINE mpq_status check_capacity(struct mpq_queue *queue, const struct mpq_t
     uint64_t items = mpq_excess(tail->items, consumer.totals.resolved_items);
     uint64_t used = mpq_excess(tail->bytes, consumer.totals.resolved_bytes);
     const uint64_t limited_bytes = max_bytes != 0 ? bytes : 0;
-    const bool too_many = capacity != 0 && items + count > capacity;
+    const bool too_many = capacity != 0 && mpq_counted_items(control, items) + count > capacity;
     if (too_many || (max_bytes != 0 && used + bytes > max_bytes &&
                      (items != 0 || claim->kind != MPQ_CLAIM_MOVE))) {
         if (claim->waiting)

@@ -472,7 +472,8 @@ uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items,
     uint64_t capacity = mpq_load(control->capacity), max_bytes = mpq_load(control->max_bytes);
     const struct mpq_tail_snapshot tail = mpq_tail_read(control);
     const struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(control);
-    const uint64_t depth = mpq_excess(tail.items, consumer.totals.resolved_items);
+    const uint64_t depth =
+        mpq_counted_items(control, mpq_excess(tail.items, consumer.totals.resolved_items));
     const uint64_t used = mpq_excess(tail.bytes, consumer.totals.resolved_bytes);
     uint64_t limit = queue->segment_size / 2;
     if (max_bytes != 0)

@@ -138,7 +138,7 @@ static void add_limits(struct mpq_queue *queue, struct mpq_stats *stats, uint64_
         stats->free_bytes =
             mpq_min64(stats->free_bytes, mpq_excess(max_bytes, stats->backlog_bytes));
     }
-    const uint64_t items = mpq_excess(capacity, stats->depth);
+    const uint64_t items = mpq_excess(capacity, mpq_counted_items(control, stats->depth));
     if (capacity != 0 && items <= stats->free_bytes / average)
         stats->free_bytes = items * average;
 }

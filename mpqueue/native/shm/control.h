@@ -29,6 +29,15 @@ static inline struct mpq_window_word *mpq_window_word_at(const struct mpq_queue 
     return &queue->window[mpq_window_index(queue, seq) >> 5];
 }
 
+/* Returns how many of the queue's `depth` unresolved items count toward `capacity`. If a consumer
+ * is killed, its exemption (see mpq_set_exempt) lasts until the next consumer opens. */
+static inline uint64_t mpq_counted_items(const struct mpq_control *control, uint64_t depth)
+{
+    const uint64_t exempt = mpq_load(control->exempt_items);
+    return MPQ_LIKELY(exempt == 0) || mpq_load(control->consumer) == 0 ? depth
+                                                                       : mpq_excess(depth, exempt);
+}
+
 uint64_t mpq_control_bytes(const struct mpq_options *options);
 
 /* Gives the handle a new, empty control block, which is the contents of a future control file. The

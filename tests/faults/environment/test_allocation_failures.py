@@ -94,7 +94,7 @@ def test_a_failed_task_done_releases_its_items(spool: Path, error: type[BaseExce
         queue.put_many([b"first", b"second"])
         queue.get(), queue.get()
         queue.task_done()
-        with patch("mpqueue._core.tasks.failed_items", side_effect=error):
+        with patch("mpqueue._core.task_tracker.failed_items", side_effect=error):
             with pytest.raises(error) as caught:
                 queue.task_done()
             assert queue.stats().ready_items == 2, caught  # The traceback refers to the items.

@@ -11,6 +11,7 @@ from unittest import mock
 import pytest
 
 import mpqueue
+from conftest import OpenQueue
 from test_task_done import REMEDIES, Open, no_grace, opener
 
 __all__ = ["no_grace", "opener"]  # fixtures
@@ -85,3 +86,13 @@ def test_a_monitor_is_not_blamed_for_a_worker_that_has_ended(opener: Open) -> No
             assert q.qsize() == expected
             with ThreadPoolExecutor(1) as worker:
                 worker.submit(q.get if expected else int).result()
+
+
+def test_get_pauses_before_it_repeats_consumer_busy(open_queue: OpenQueue) -> None:
+    q, other = open_queue(), open_queue()
+    with q.consumer(), mock.patch("mpqueue._core.stdlib_compat.time", wraps=time) as clock:
+        clock.sleep = mock.Mock()
+        for timeout in None, None, 0:
+            with pytest.raises(mpqueue.ConsumerBusy):
+                other.get(timeout=timeout)
+    assert clock.sleep.call_args_list == [mock.call(1), mock.call(0)]

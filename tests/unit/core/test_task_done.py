@@ -669,7 +669,7 @@ def test_a_slow_job_in_an_executor_is_not_an_error(opener: Open) -> None:
         q.put_many(jobs(2))
         q.get(), q.get()
         worker.submit(q.task_done).result()
-        with pytest.warns(RuntimeWarning, match=REMEDIES), pytest.raises(mpqueue.Empty):
+        with pytest.raises(mpqueue.Empty):
             q.get(timeout=0.01)
 
 

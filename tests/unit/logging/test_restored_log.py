@@ -43,6 +43,7 @@ def test_only_an_older_copy_is_completed(
         (["sed -i '1,3d;$d' F"], [3], "defgh"),
         (["sed -i 4,5d F", ": >F"], [2, 0], "abcdefgh"),
         (["sed -i 1d F", "sed -i '1,2d;$d' F"], [1, 2], "defgh"),
+        (["sed -i 1,2d F", ": >F"], [2, 0], "abcdefgh"),
         (["mv F moved; echo g >F"], [0], "gh"),
         # The count is an upper bound. Here it includes the three records of the consumed file.
         (["tail -5 F >t; cat t >F", "head -4 F >t; cat t >F"], [0, 6], "defgh"),

@@ -41,15 +41,25 @@ static PyObject *consumer_end_seq(PyObject *object, PyObject *Py_UNUSED(ignored)
                             : error_raise(role->state, status, &error);
 }
 
-static PyObject *consumer_set_unfinished(PyObject *object, PyObject *argument)
+static PyObject *set_count(PyObject *object, PyObject *argument, typeof(mpq_set_exempt) *set)
 {
     const uint64_t count = PyLong_AsUnsignedLongLong(argument);
     struct role *role = PyErr_Occurred() ? nullptr : role_of((struct consumer_object *)object);
     if (!role)
         return nullptr;
     struct mpq_error error;
-    const mpq_status status = mpq_set_unfinished(role->consumer, count, &error);
+    const mpq_status status = set(role->consumer, count, &error);
     return status == MPQ_OK ? Py_NewRef(Py_None) : error_raise(role->state, status, &error);
+}
+
+static PyObject *consumer_set_unfinished(PyObject *object, PyObject *argument)
+{
+    return set_count(object, argument, mpq_set_unfinished);
+}
+
+static PyObject *consumer_set_exempt(PyObject *object, PyObject *argument)
+{
+    return set_count(object, argument, mpq_set_exempt);
 }
 
 static PyObject *consumer_acks_wait(PyObject *object, PyObject *Py_UNUSED(ignored))
@@ -448,6 +458,9 @@ static PyMethodDef consumer_methods[] = {
     {"_set_unfinished", consumer_set_unfinished, METH_O,
      "_set_unfinished($self, count, /)\n--\n\n"
      "Tell all handles how many acked items are still being processed."},
+    {"_set_exempt", consumer_set_exempt, METH_O,
+     "_set_exempt($self, count, /)\n--\n\n"
+     "Set how many items in flight do not count toward the queue's capacity."},
     {"_acks_wait", consumer_acks_wait, METH_NOARGS,
      "_acks_wait($self, /)\n--\n\nReturn whether every ack currently waits for the disk."},
     {"_at_end", consumer_at_end, METH_NOARGS,

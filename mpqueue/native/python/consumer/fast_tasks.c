@@ -1,10 +1,11 @@
 /* fast_tasks.c - Run get() and task_done() in C while one thread handles one item at a time.
  *
- * This file is the fast path. The general path, mpqueue/_core/tasks.py, handles every case. When a
- * thread finishes its only item, tasks.py enables the fast path. The fast path then serves calls
- * that come from the same thread and from the same Python functions that last called get() and
- * task_done(), as in a loop that calls the two in turn. Any other call goes to the general path,
- * which first disables the fast path and takes over its unfinished item and counters.
+ * This file is the fast path. The general path, in mpqueue/_core/tasks.py and task_tracker.py,
+ * handles every case. When a thread finishes its only item, the general path enables the fast path.
+ * The fast path then serves calls that come from the same thread and from the same Python functions
+ * that last called get() and task_done(), as in a loop that calls the two in turn. Any other call
+ * goes to the general path, which first disables the fast path and takes over its unfinished item
+ * and counters.
  *
  * I1. While the fast path is enabled, `item` is the only unfinished item from get(), if there is
  *     one.
