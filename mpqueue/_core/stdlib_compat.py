@@ -163,13 +163,18 @@ class StdlibMixin[T = bytes]:
                         raise
             return tasks
 
-    def _take_role_or_pause(self, timeout: float | None) -> Tasks:
-        """Call _take_role(). Pause before a repeated failure, so that a retry loop cannot spin."""
+    def _take_role_slowly(self, timeout: float | None) -> tuple[Tasks, float | None]:
+        """Call _take_role() for get(). Return the result and the remaining part of `timeout`.
+
+        If the previous attempt failed, pause first, so that a loop that retries cannot spin.
+        """
+        if self._was_busy:
+            pause = min(time_left(deadline_after(timeout)), STALL_WARN_SECONDS)
+            time.sleep(pause)
+            timeout = None if timeout is None else max(0.0, as_seconds(timeout) - pause)
         try:
-            return self._take_role()
+            return self._take_role(), timeout
         except ConsumerBusy:
-            if self._was_busy:
-                time.sleep(min(time_left(deadline_after(timeout)), STALL_WARN_SECONDS))
             self._was_busy = True
             raise
 
@@ -394,7 +399,8 @@ class StdlibMixin[T = bytes]:
             timeout = 0
         elif timeout is not None:
             check_timeout(timeout)
-        tasks = self._tasks.get(process_key()) or self._take_role_or_pause(timeout)
+        if (tasks := self._tasks.get(process_key())) is None:
+            tasks, timeout = self._take_role_slowly(timeout)
         value: T = tasks.get(self, timeout)
         return value
 

@@ -34,6 +34,9 @@ class ThreadState:
     # The process-wide count of started puts at the time of the thread's last get(). task_done()
     # uses it to check that the puts that began after that get() have finished.
     puts_started: int = 0
+    # The number of items that get() had returned at the thread's last task_done(). The fast
+    # path does not update it.
+    done_at: int = 0
     put_blocked_at: float = -math.inf  # When a put in this thread last waited for space.
 
 

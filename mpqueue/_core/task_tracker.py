@@ -24,7 +24,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from types import CodeType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakSet, WeakValueDictionary, ref
 
 from mpqueue._checks import blame, call_stack, executors, uncommitted, unwinding
@@ -50,9 +50,6 @@ from mpqueue._util import log, threads
 from mpqueue._util.deadlines import monotonic
 from mpqueue._util.plural import count
 from mpqueue.exceptions import MpqueueError, UnfinishedTasks
-
-if TYPE_CHECKING:
-    pass
 
 _LOCK_WAIT_S = 1.0
 TOO_MANY = "task_done() called too many times: no item from get() is unfinished in this process"
@@ -379,7 +376,7 @@ class TaskTracker(FastTasks):
         with self._lock:
             self._merge_fast_path()
             self._surplus.check_task(stack, self.delivered, value is ... and self._count > 0)
-            sole = self._sole
+            sole, thread.done_at = self._sole, self.delivered
             simple = sole and sole[1] is thread and found is None
             # Refuse to finish the item if a put that began after its get() is unfinished, as in an
             # uncommitted Batch. Check this only if the thread has exactly one item, because

@@ -12,6 +12,7 @@ import math
 import threading
 import time
 from contextlib import suppress
+from itertools import islice
 from types import CodeType
 from typing import TYPE_CHECKING, Any
 
@@ -34,7 +35,12 @@ if TYPE_CHECKING:
 POLL_SECONDS = 0.1
 WARN_ITEMS = 1000
 UNACKED_MAX = 32768  # get() normally withholds items once this many are unacked, to limit memory.
+EXEMPT_BYTES = 64 << 20  # Limits the memory of the finished items that exceed the capacity.
 _AT_LIMIT = "get() has reached its limit of {:,} unacked items"
+_OLD_ACKS = (
+    "acks have been deferred for {:g} seconds, so a crash would repeat the finished items. Unless "
+    "a job is still running, a task_done() call is missing"
+)
 _FULL = "unacked items fill the queue"
 STALL_WARN_SECONDS = 1.0
 SLOW_WARN_SECONDS = OLD_ACK_SECONDS = 30.0
@@ -59,7 +65,9 @@ class Tasks(TaskTracker):
     def __init__(self, consumer: Any, options: Any, nowait: CodeType | None = None) -> None:
         """Take ownership of `consumer`. See `TaskTracker` for `nowait`."""
         self._capacity = options.capacity or math.inf
-        self._exempt = 0  # The number of deferred acks that do not count toward the capacity.
+        # The number of deferred acks that do not count toward the capacity, and their items' size.
+        self._exempt = self._exempt_bytes = 0
+        self._old_ack_warnings = 0
         self._pause_scale = 1
         self._pause_until = 0.0
         # The value of `delivered` and the time when a pause in _pause_to_balance() last timed out.
@@ -127,32 +135,47 @@ class Tasks(TaskTracker):
         return self._wait(queue, deadline) if item is None else item
 
     def _on_balanced(self) -> None:
-        self._pause_scale = 1
+        self._pause_scale, self._exempt_bytes = 1, 0
         if self._pause_until:
             self._pause_until = 0.0
             self._balanced.notify_all()
         self._set_exempt(0)
 
-    def _exempt_deferred(self, *, is_working: bool = False) -> bool:
-        """Let producers use the space of the finished items whose acks a running job holds up.
+    def _exempt_deferred(self) -> bool:
+        """Exempt the deferred acks from the queue's capacity, and return whether space was freed.
 
-        Return whether more space has become available. `is_working` is true if the caller is itself
-        a running job. Without any running job, a task_done() call is missing and the acks will
-        never take effect. The queue should then fill up, so that the mistake is reported early.
+        This is done only if every unfinished item may belong to a running job. Otherwise, a
+        task_done() call is missing, so the queue should fill up and the mistake be reported.
         """
-        if min(self.deferred, UNACKED_MAX) <= self._exempt:
-            return False
-        if not (is_working or self._handed_off or self._others_working(puts=True)):
-            return False
         with self._lock:
-            self._set_exempt(min(self.deferred, UNACKED_MAX))
+            wanted = min(self.deferred, UNACKED_MAX)
+            if (new := wanted - self._exempt) <= 0 or self._exempt_bytes >= EXEMPT_BYTES:
+                return False
+            if wanted and not self._handed_off and not self._has_job_for_each_item():
+                return False
+            # It is unknown which items are finished, so take the sizes of the newest ones.
+            newest = islice(reversed(self._by_value.values()), new)
+            with suppress(MpqueueError):
+                self._exempt_bytes += sum(len(each[0].item.body) for each in newest)
+            self._set_exempt(wanted)
         return True
+
+    def _has_job_for_each_item(self) -> bool:
+        """Return whether there is a running job for each unfinished item.
+
+        A running job is a live thread that has got an item and has not called task_done() since.
+        """
+        with self._lock:
+            live, workers = threads.live_ids(), self._workers.copy().items()
+            jobs = sum(number > thread.done_at and thread.id in live for thread, number in workers)
+            return self._count - self.deferred <= jobs
 
     def _set_exempt(self, items: int) -> None:
         if items != self._exempt:
+            self._exempt = -1  # If the call is interrupted, the consumer's value is unknown.
             with suppress(MpqueueError):  # The next ack or reserve reports the error.
                 self.consumer._set_exempt(items)
-                self._exempt = items
+            self._exempt = items
 
     def _pause_to_balance(self, queue: StdlibMixin[Any], deadline: float) -> None:
         """Briefly withhold new items so that workers finish and deferred acks can be applied.
@@ -188,7 +211,7 @@ class Tasks(TaskTracker):
             self._pause_until = 0.0
             self._pause_scale *= 2
             self._failed_pause = self.delivered, until
-        if scale >= 4:
+        if scale >= 4 and not self._has_job_for_each_item():
             self._warn("some get() calls have no matching task_done() call")
 
     def _slow_job_may_remain(self, now: float) -> bool:
@@ -244,14 +267,13 @@ class Tasks(TaskTracker):
     def put_blocked(self, queue: StdlibMixin[Any], alone: bool) -> None:
         """Warn or raise if a put waits for space that the unacked items from get() may occupy.
 
-        Do nothing if no such item exists. Also do nothing if this thread is not working on an item,
-        unless it is `alone`, which means that no other code in this process can call task_done().
+        Do so only if this thread is working on an item, or if a worker has ended and this thread is
+        `alone`, which means that no other Python code in this process can call task_done().
         """
         self._leave_fast_path()
-        is_working = self._local.state in self._workers
-        if self._exempt_deferred(is_working=is_working):
+        if self._exempt_deferred():
             return
-        if self._count and (alone or is_working):
+        if self._count and (self._local.state in self._workers or (alone and self._worker_ended)):
             self._local.state.put_blocked_at = monotonic()
             stats = queue._quick_stats()
             expects_item = not stats.ready_items and item_due_soon(self.consumer, stats)
@@ -263,7 +285,8 @@ class Tasks(TaskTracker):
         The caller may only be displaying the queue's size or waiting for slow jobs. Therefore raise
         UnfinishedTasks only after NO_PROGRESS_S, and only if task_done() has never been called.
         """
-        self._exempt_deferred()
+        if self._deferred_calls:
+            self._exempt_deferred()
         if not self._count or self._local.state not in self._workers or self._relies_on_leases():
             return
         if self._polled[0] != (progress := self.delivered + self.finished):
@@ -330,14 +353,13 @@ class Tasks(TaskTracker):
         """
         return self._handed_off or self._others_working(since=self.delivered - UNACKED_MAX // 2)
 
-    def _others_working(self, since: float = math.inf, *, puts: bool = False) -> bool:
+    def _others_working(self, since: float = math.inf) -> bool:
         """Return whether another live thread got an item and has not called get() again.
 
-        A thread is ignored if its item was not among the first `since` items that get() returned.
-        Unless `puts` is true, it is also ignored if it is waiting for space in this queue.
+        A thread is ignored if it is waiting for space in this queue, or if its item was not among
+        the first `since` items that get() returned.
         """
-        own = self._local.state
-        recently = math.inf if puts else monotonic() - 2 * STALL_WARN_SECONDS
+        own, recently = self._local.state, monotonic() - 2 * STALL_WARN_SECONDS
         others = {
             thread.id
             for thread, number in self._workers.copy().items()
@@ -346,10 +368,20 @@ class Tasks(TaskTracker):
         return bool(others and others & threads.live_ids())
 
     def _report_old_acks(self) -> None:
-        """Warn if acks have long been deferred, unless a thread is known to be holding them up."""
-        is_old = self.deferred and monotonic() - self._deferred_at >= OLD_ACK_SECONDS
-        if is_old and not self._others_working(puts=True):
-            self._warn(f"no item has been acked for {OLD_ACK_SECONDS:g} seconds")
+        """Log a warning if acks stay deferred although no known job explains that.
+
+        The job may run in an executor, where it is invisible. Each warning therefore doubles the
+        time until the next one.
+        """
+        with self._lock:
+            seconds = OLD_ACK_SECONDS * 2**self._old_ack_warnings
+            if not self.deferred or monotonic() - self._deferred_at < seconds:
+                return
+            if self._has_job_for_each_item():
+                return
+            self._old_ack_warnings += 1
+            message = self._explain(_OLD_ACKS.format(seconds))
+        log.warn("%s", message)
 
     def _report_suspended_leases(self) -> None:
         """Warn once if acks have been deferred for longer than `lease_timeout`.

@@ -5,6 +5,7 @@ from types import EllipsisType
 from typing import Any, NoReturn, cast
 
 from mpqueue import stores
+from mpqueue._checks.interrupts import defer_signals
 from mpqueue._core.dead_letters import Select
 from mpqueue._core.iteration import IterationMixin, ack_on_read
 from mpqueue.stores.item import StoreItem
@@ -306,6 +307,7 @@ class StoreConsumer[T = bytes](IterationMixin[T]):
     ) -> tuple[StoreItem[T] | None, int, bool, bool]:
         return self._role._reserve_range(first, end)
 
+    @defer_signals()
     def _set_exempt(self, count: int) -> None:
         """Set how many items in flight do not count toward the queue's capacity."""
         with (queue := self._role.queue)._state_lock:

@@ -1,5 +1,6 @@
 """Finished items whose acks are deferred do not block producers while a slow job runs."""
 
+import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -14,8 +15,6 @@ from mpqueue._core import tasks
 from test_task_done import REMEDIES, Open, opener
 
 __all__ = ["opener"]  # a fixture
-
-pytestmark = pytest.mark.filterwarnings("ignore:.*no matching task_done")
 
 
 @pytest.fixture(autouse=True)
@@ -74,6 +73,7 @@ def test_a_job_can_put_more_items_than_the_capacity(opener: Open) -> None:
             each.join()
 
 
+@pytest.mark.filterwarnings("ignore:.*no matching task_done")
 def test_a_missing_call_without_a_running_job_frees_no_space(opener: Open) -> None:
     with opener(capacity=5) as q:
         fill(q)
@@ -82,14 +82,19 @@ def test_a_missing_call_without_a_running_job_frees_no_space(opener: Open) -> No
         assert fill(q) == 0
 
 
-def test_the_exemption_is_limited(opener: Open, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tasks, "UNACKED_MAX", 6)
+@pytest.mark.parametrize(
+    ("limit", "value", "exempt"), [("UNACKED_MAX", 6, 6), ("EXEMPT_BYTES", 20, 8)]
+)
+def test_the_exemption_is_limited(
+    opener: Open, monkeypatch: pytest.MonkeyPatch, limit: str, value: int, exempt: int
+) -> None:
+    monkeypatch.setattr(tasks, limit, value)
     with opener(capacity=5) as q, ThreadPoolExecutor(1) as slow:
         q.put(b"slow")
         slow.submit(q.get).result()
         while fill(q):
             finish_ready_items(q)
-        assert len(q) == 5 + 6
+        assert len(q) == 5 + exempt
 
 
 def test_the_exemption_ends_with_the_consumer(open_queue: OpenQueue) -> None:
@@ -104,7 +109,9 @@ def test_the_exemption_ends_with_the_consumer(open_queue: OpenQueue) -> None:
         assert fill(producer) == 0
 
 
-def test_a_dispatcher_is_warned_if_the_acks_never_take_effect(opener: Open) -> None:
+def test_a_dispatcher_is_warned_if_the_acks_never_take_effect(
+    opener: Open, caplog: pytest.LogCaptureFixture
+) -> None:
     with opener() as q, ThreadPoolExecutor(1) as pool:
         q.put_many([b"fails", b"succeeds"])
         q.get()
@@ -112,9 +119,10 @@ def test_a_dispatcher_is_warned_if_the_acks_never_take_effect(opener: Open) -> N
         pool.submit(q.task_done).result()
         with pytest.raises(mpqueue.Empty):
             q.get_nowait()
-        late = mock.patch.object(tasks, "OLD_ACK_SECONDS", 0)
-        with late, pytest.warns(RuntimeWarning, match=REMEDIES), pytest.raises(mpqueue.Empty):
+        assert not caplog.text
+        with mock.patch.object(tasks, "OLD_ACK_SECONDS", 0), pytest.raises(mpqueue.Empty):
             q.get_nowait()
+        assert re.search(f"a task_done.. call is missing.*{REMEDIES}", caplog.text)
 
 
 def test_a_put_raises_once_every_worker_has_ended(
@@ -135,10 +143,28 @@ def test_a_put_raises_once_every_worker_has_ended(
     assert run_python(script, open_queue(capacity=1).path) == "raised\n"
 
 
-def test_a_batch_can_replace_each_finished_item(opener: Open) -> None:
-    with opener(capacity=2) as q:
+@pytest.mark.filterwarnings("ignore:.*no matching task_done")
+def test_a_running_job_does_not_hide_a_missing_call(opener: Open) -> None:
+    with opener(capacity=5) as q, ThreadPoolExecutor(1) as slow, ThreadPoolExecutor(1) as idle:
         fill(q)
-        for value in [q.get(), q.get()]:
-            q.task_done()
-            q.put(value)
-        assert len(q) == 2
+        slow.submit(q.get).result()
+        for call in q.get, q.get, q.task_done:
+            idle.submit(call).result()
+        finish_ready_items(q)
+        assert fill(q) == 0
+
+
+def test_an_interruption_does_not_make_the_exemption_permanent(open_queue: OpenQueue) -> None:
+    def set_and_interrupt(consumer: Any, items: int) -> None:
+        set_exempt(consumer, items)
+        raise KeyboardInterrupt
+
+    set_exempt = mpqueue.Consumer._set_exempt
+    with open_queue(capacity=5) as q, ThreadPoolExecutor(1) as slow:
+        fill(q)
+        slow.submit(q.get).result()
+        patch = mock.patch.object(mpqueue.Consumer, "_set_exempt", set_and_interrupt)
+        with patch, pytest.raises(KeyboardInterrupt):
+            finish_ready_items(q)
+        slow.submit(q.task_done).result()
+        assert (len(q), fill(q)) == (0, 5)

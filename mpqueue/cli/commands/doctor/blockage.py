@@ -93,7 +93,7 @@ def limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]
         reached = [name for name, left in free.items() if left <= 4 * min(free.values())]
         left = output.human_bytes(min(free.values()))
         if free.get("capacity") == min(free.values()):
-            left = f"capacity of {count(options['capacity'] - depth, 'item')}"
+            left = f"capacity of {count(max(0, options['capacity'] - depth), 'item')}"
             # `capacity` is the tightest limit, but the refused put may have been one large item.
             # Take whichever of `max_bytes` and `max_segments` leaves fewer bytes, and suggest
             # raising that limit too if an item of `max_item` bytes might not fit under it.
