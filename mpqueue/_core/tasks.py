@@ -37,9 +37,13 @@ WARN_ITEMS = 1000
 UNACKED_MAX = 32768  # get() normally withholds items once this many are unacked, to limit memory.
 EXEMPT_BYTES = 64 << 20  # Limits the memory of the finished items that exceed the capacity.
 _AT_LIMIT = "get() has reached its limit of {:,} unacked items"
+_NO_BALANCE = (
+    "a task_done() call is missing, or some item is always unfinished because the program reads "
+    "ahead or collects batches"
+)
 _OLD_ACKS = (
     "acks have been deferred for {:g} seconds, so a crash would repeat the finished items. Unless "
-    "a job is still running, a task_done() call is missing"
+    f"a job is still running, {_NO_BALANCE}"
 )
 _FULL = "unacked items fill the queue"
 STALL_WARN_SECONDS = 1.0
@@ -212,7 +216,7 @@ class Tasks(TaskTracker):
             self._pause_scale *= 2
             self._failed_pause = self.delivered, until
         if scale >= 4 and not self._has_job_for_each_item():
-            self._warn("some get() calls have no matching task_done() call")
+            self._warn(f"some get() calls have no matching task_done() call yet: {_NO_BALANCE}")
 
     def _slow_job_may_remain(self, now: float) -> bool:
         """Return whether the job that outlasted the previous pause of get() may still run.
@@ -267,13 +271,14 @@ class Tasks(TaskTracker):
     def put_blocked(self, queue: StdlibMixin[Any], alone: bool) -> None:
         """Warn or raise if a put waits for space that the unacked items from get() may occupy.
 
-        Do so only if this thread is working on an item, or if a worker has ended and this thread is
-        `alone`, which means that no other Python code in this process can call task_done().
+        Do so only if this thread is working on an item, or if the items belong to threads that have
+        ended. `alone` is true if no other Python code in this process can call task_done().
         """
         self._leave_fast_path()
         if self._exempt_deferred():
             return
-        if self._count and (self._local.state in self._workers or (alone and self._worker_ended)):
+        abandoned = alone and (self._worker_ended or not self._local.state.got_at)
+        if self._count and (abandoned or self._local.state in self._workers):
             self._local.state.put_blocked_at = monotonic()
             stats = queue._quick_stats()
             expects_item = not stats.ready_items and item_due_soon(self.consumer, stats)

@@ -263,3 +263,20 @@ def with_placeholders(
     key = attrgetter("offset")
     for _, group in groupby(heapq.merge(records, placeholders, key=key), key):
         yield next(group)
+
+
+def without_stored(records: Iterable[Record], ledger: Ledger, sink: BaseSink) -> Iterator[Record]:
+    """Yield the records that a resend would write, given the result of `with_placeholders()`.
+
+    A file sink writes every record except the placeholders. Other sinks also leave out the records
+    that they still have.
+    """
+    stored = (
+        each.offset for each in (() if sink._is_file else with_placeholders((), ledger, sink))
+    )
+    next_stored = next(stored, None)
+    for record in records:
+        while next_stored is not None and next_stored < record.offset:
+            next_stored = next(stored, None)
+        if not isinstance(record, Stored) and record.offset != next_stored:
+            yield record

@@ -50,7 +50,7 @@ from mpqueue.forward import history
 from mpqueue.forward.feed import Batch
 from mpqueue.forward.omissions import OmissionList
 from mpqueue.forward.probe import Prober
-from mpqueue.forward.record import PlainRecords, Record, Stored, latest_time
+from mpqueue.forward.record import PlainRecords, Record, latest_time
 from mpqueue.forward.run import Run
 from mpqueue.forward.sink import SinkError, SinkLost, SinkRefused, SinkUnavailable
 
@@ -682,8 +682,8 @@ class Reconciler:
         change = self._diagnose(ledger.write_off())
         if (lost := change.lost - self._run.count_all(self._resendable(ledger))) > 0:
             exact = change.exact and not self.prober.questions.doubt
-            queued = (each for each in self._resendable(ledger) if not isinstance(each, Stored))
-            resendable = self._run.count_all(queued)
+            writes = history.without_stored(self._resendable(ledger), ledger, self._sink)
+            resendable = self._run.count_all(writes)
             error = SinkLost(self._describe_loss(lost, exact, resendable))
             raise error._with_offset(offset_of(after))
 

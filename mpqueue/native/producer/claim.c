@@ -42,6 +42,7 @@
 #define STAMP_TICKS (1u << 15)
 #define PREFETCH_BYTES 512u
 #define SMALL_SEGMENT_MIN_RING 16u
+#define FILES_CHECK_NS UINT64_C(100000000)
 #define ROLL_MAX 16u /* maximum number of segments that one put examines to find room */
 
 static uint64_t extent_of(const struct mpq_item_in *item)
@@ -62,6 +63,17 @@ MPQ_INLINE uint64_t timestamp(struct mpq_queue *queue)
 #endif
     queue->stamp_ns = queue->io->wall_ns(queue->io);
     return queue->stamp_ns;
+}
+
+/* Makes check_accepting() fail if the queue was deleted or replaced. Every flush checks that too,
+ * but under the policy `none`, a producer may never flush. The check takes several system calls, so
+ * a handle repeats it only after FILES_CHECK_NS. */
+MPQ_NOINLINE static void check_files(struct mpq_queue *queue, uint64_t now_ns)
+{
+    queue->files_checked_ns = now_ns;
+    if (mpq_load(queue->control->durability) == MPQ_DURABILITY_NONE &&
+        mpq_check_files_exist(queue, nullptr) == MPQ_OK)
+        (void)mpq_detect_replacement(queue);
 }
 
 MPQ_INLINE mpq_status check_accepting(struct mpq_queue *queue, enum mpq_claim_kind claim_kind,
@@ -491,6 +503,10 @@ MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct mpq_ite
         (void)mpq_detect_replacement(queue);
     const uint64_t now_ns = timestamp(queue);
     claim->enqueued_at = now_ns;
+    /* The subtraction wraps around if the clock was set back, which also causes a check. */
+    if (MPQ_UNLIKELY(now_ns - queue->files_checked_ns >= FILES_CHECK_NS) &&
+        claim->kind == MPQ_CLAIM_PUT)
+        check_files(queue, now_ns);
     uint64_t entered[ROLL_MAX + 1];
     uint64_t corrupt = 0;
     /* Segments cannot be mapped under the header lock, so the claim is retried after mapping each

@@ -146,6 +146,7 @@ struct mpq_queue {
     uint64_t last_put_ticket; /* flush ticket of the latest put; protected by `mutex` */
     /* The wall clock time that puts last read, and the CPU's time stamp counter at that moment. */
     uint64_t stamp_ns, stamp_ticks;
+    uint64_t files_checked_ns; /* `stamp_ns` when a put last checked that the queue exists */
     _Atomic uint64_t prepare_after_ns; /* earliest time to retry a failed segment preallocation */
     /* The wall clock time at which mpq_limit_retention() has stopped the `retain` clock, or 0. */
     _Atomic uint64_t retention_limit_ns;

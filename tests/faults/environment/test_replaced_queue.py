@@ -3,7 +3,9 @@
 import logging
 import os
 import select
+import shutil
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -134,9 +136,8 @@ def test_blocked_put_raises(spool: Path) -> None:
 @pytest.mark.parametrize("call", ["flush", "close"])
 def test_puts_without_a_flush_are_reported_later(spool: Path, call: str) -> None:
     with mpqueue.Queue(spool, durability="none") as q:
-        q.put(b"x")
+        q.put_many([b"x", b"y"])
         old = replace(spool)
-        q.put(b"y")
         with reported():
             getattr(q, call)()
     assert drain(old) == [b"x", b"y"]
@@ -192,3 +193,19 @@ with mpqueue.Queue({path!r}, mode=0o666) as q, q.consumer() as c:
 """
     with Child(script, tmp_path) as child:
         child.expect_exit()
+
+
+@pytest.mark.parametrize("change", [replace, shutil.rmtree])
+def test_a_producer_that_never_flushes_is_refused(spool: Path, change: Any) -> None:
+    def is_refused() -> bool:
+        try:
+            q.put(b"unflushed")
+        except mpqueue.QueueRemoved:
+            return True
+        return False
+
+    q = mpqueue.Queue(spool, durability="none")
+    q.put(b"first")
+    change(spool)
+    wait_until(is_refused)
+    q.close()

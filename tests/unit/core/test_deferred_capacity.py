@@ -129,11 +129,15 @@ def test_a_put_raises_once_every_worker_has_ended(
     open_queue: OpenQueue, run_python: RunPython
 ) -> None:
     script = """
-        import sys, threading, warnings, mpqueue
+        import contextlib, sys, threading, warnings, mpqueue
         warnings.simplefilter("ignore")
         with mpqueue.Queue(sys.argv[1]) as q:
             q.put(b"first")
-            (worker := threading.Thread(target=q.get)).start()
+            def work():
+                q.get()
+                with contextlib.suppress(mpqueue.Empty):
+                    q.get_nowait()
+            (worker := threading.Thread(target=work)).start()
             worker.join()
             try:
                 q.put(b"second")
