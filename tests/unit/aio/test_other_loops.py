@@ -90,6 +90,8 @@ def test_gevent(open_queue: OpenQueue) -> None:
             assert item.body == b"%d" % number
             item.ack()
         other.kill()
+    # A remaining hub would make the connections of later tests count as shared between greenlets.
+    gevent.get_hub().destroy(destroy_loop=True)
     assert ticks > 1
 
 
