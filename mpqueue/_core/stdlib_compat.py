@@ -204,9 +204,7 @@ class StdlibMixin[T = bytes]:
         fill the queue, so get() cannot report that stall. Such a loop is recognized by a call that
         has found items before and now finds none.
         """
-        caller = sys._getframe()
-        while caller.f_back and caller.f_globals.get("__name__", "").startswith("mpqueue."):
-            caller = caller.f_back
+        caller, _ = log.application_frame()
         site = caller.f_code, caller.f_lasti
         if ready:
             self._poll_sites.add(site)

@@ -8,6 +8,7 @@ deliberate, because some losses of data are reported only in the log.
 import sys
 import time
 import warnings
+from types import FrameType
 
 _warned_at: dict[tuple[str, str], float] = {}
 
@@ -42,7 +43,12 @@ def warn_if_configured(message: str, *args: object) -> None:
 
 def warn_caller(message: str) -> None:
     """Issue a RuntimeWarning that points at the application code that called mpqueue."""
-    frame, level = sys._getframe(), 1
+    warnings.warn(message, RuntimeWarning, stacklevel=application_frame()[1])
+
+
+def application_frame() -> tuple[FrameType, int]:
+    """Return the innermost frame outside mpqueue, and its `stacklevel` as seen from the caller."""
+    frame, level = sys._getframe(1), 1
     while frame.f_back and frame.f_globals.get("__name__", "").startswith("mpqueue."):
         frame, level = frame.f_back, level + 1
-    warnings.warn(message, RuntimeWarning, stacklevel=level)
+    return frame, level

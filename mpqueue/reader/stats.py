@@ -132,6 +132,13 @@ def _skip_unused(control: Control | None, seq: int) -> int:
     return max(seq, int(control.values["epoch_first_seq"]))
 
 
+def free_capacity(control: Control, depth: int) -> int:
+    """Return how many more items fit under `capacity`, which must be set."""
+    values = control.values
+    exempt = min(depth, values["exempt_items"]) if values["consumer"] else 0
+    return max(0, int(values["capacity"] + exempt - depth))
+
+
 def free_bytes_by_limit(control: Control, backlog: int, depth: int) -> dict[str, int]:
     """Return how many more bytes each limit allows, by option name, regardless of disk space.
 
@@ -146,8 +153,7 @@ def free_bytes_by_limit(control: Control, backlog: int, depth: int) -> dict[str,
     average = sizing.expected_frame(backlog, depth, control.tail["bytes"], control.tail["items"])
     free = {}
     if values["capacity"]:
-        exempt = min(depth, values["exempt_items"]) if values["consumer"] else 0
-        free["capacity"] = max(0, values["capacity"] + exempt - depth) * average
+        free["capacity"] = free_capacity(control, depth) * average
     if values["max_bytes"]:
         free["max_bytes"] = max(0, values["max_bytes"] - backlog)
     return {**free, "max_segments": _free_in_segments(control, average)}

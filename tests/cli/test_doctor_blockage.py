@@ -277,6 +277,19 @@ def test_a_full_disk(spool: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "free at least 64.0 KiB" in _blocked(spool)
 
 
+def test_a_queue_that_exceeds_its_capacity(spool: Path) -> None:
+    with mpqueue.Queue(spool, capacity=5) as q:
+        q.put_many([b"job"] * 5)
+        with q.consumer() as consumer:
+            items = consumer.reserve_many(5)
+            consumer._set_exempt(3)  # As get() does for deferred acks.
+            q.put_many([b"job"] * 2)
+            with pytest.raises(mpqueue.Full):
+                q.put_many([b"job"] * 2, timeout=0)
+            assert "the remaining capacity of 1 item;" in _blocked(spool)
+            consumer.ack_many(items)
+
+
 def test_a_disk_quota(spool: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     mpqueue.Queue(spool).close()
     owner = os.geteuid() or 54321

@@ -1,6 +1,8 @@
 """Finished items whose acks are deferred do not block producers while a slow job runs."""
 
 import re
+import sys
+import textwrap
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -9,6 +11,7 @@ from unittest import mock
 
 import pytest
 
+import forked
 import mpqueue
 from conftest import OpenQueue, RunPython
 from mpqueue._core import tasks
@@ -107,6 +110,32 @@ def test_the_exemption_ends_with_the_consumer(open_queue: OpenQueue) -> None:
     assert fill(producer) == 0
     with producer.consumer():
         assert fill(producer) == 0
+
+
+def test_a_killed_consumer_loses_no_exempt_item(open_queue: OpenQueue) -> None:
+    script = """
+        import sys, mpqueue
+        from concurrent.futures import ThreadPoolExecutor
+        q = mpqueue.Queue(sys.argv[1])
+        slow = ThreadPoolExecutor(1)
+        slow.submit(q.get).result()
+        while True:
+            q.get()
+            q.task_done()
+    """
+    producer, values = open_queue(capacity=5), [b"%d" % number for number in range(30)]
+    producer.put(values[0])
+    command = [sys.executable, "-P", "-c", textwrap.dedent(script), producer.path]
+    with forked.Popen(command) as child:
+        try:
+            for value in values[1:]:  # Most of these puts wait for the other process.
+                producer.put(value)
+        finally:
+            child.kill()
+    with producer.consumer() as consumer:
+        assert (len(producer), fill(producer)) == (30, 0)
+        assert [item.value for item in consumer.drain(ack="on_read")] == values
+    assert fill(producer) == 5
 
 
 def test_a_dispatcher_is_warned_if_the_acks_never_take_effect(

@@ -28,6 +28,7 @@ from mpqueue.reader.segment import list_segments, open_segments
 from mpqueue.reader.stats import (
     allocated_free_bytes,
     free_bytes_by_limit,
+    free_capacity,
     read_detached,
     read_stats,
 )
@@ -86,14 +87,14 @@ def limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]
     reached = [name for name, left in free.items() if sizing.is_full(left, backlog, depth)]
     if reached:
         text = f"puts are refused because the queue has reached {' and '.join(reached)}"
-    elif refused:
+    elif refused and control is not None:
         # The size of the refused put is unknown, so it may exceed more than one limit. Suggest
         # raising the limit that leaves the least space. If that space is 1 MiB, for example, also
         # suggest raising any other limit that leaves at most 4 MiB.
         reached = [name for name, left in free.items() if left <= 4 * min(free.values())]
         left = output.human_bytes(min(free.values()))
         if free.get("capacity") == min(free.values()):
-            left = f"capacity of {count(max(0, options['capacity'] - depth), 'item')}"
+            left = f"capacity of {count(free_capacity(control, depth), 'item')}"
             # `capacity` is the tightest limit, but the refused put may have been one large item.
             # Take whichever of `max_bytes` and `max_segments` leaves fewer bytes, and suggest
             # raising that limit too if an item of `max_item` bytes might not fit under it.
