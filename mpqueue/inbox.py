@@ -34,10 +34,10 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-from types import FrameType
 from typing import Any, NamedTuple, Self
 
 from mpqueue._checks import inbox_blocks, uncommitted, unwinding
+from mpqueue._checks.block_entry import refuse_early_ack
 from mpqueue._checks.block_resources import before_commit
 from mpqueue._checks.yield_check import refuse_yield
 from mpqueue._core import retries
@@ -105,11 +105,6 @@ class _Acked(NamedTuple):
     key: str
     explicit: bool  # Whether `key` is a `once-id`, and not the item's ID.
     unique: bool  # The queue cannot contain another item with the same item ID.
-
-
-def _ignores_result(caller: FrameType) -> bool:
-    """Return whether the `with` statement that `caller` is entering ignores the yielded value."""
-    return inbox_blocks.discards_result(caller.f_code, caller.f_lasti)
 
 
 def _require_unsettled(batch: list[Item[Any]]) -> None:
@@ -340,9 +335,10 @@ class Inbox:
                 unlogged PostgreSQL tables, or it wrote an attached SQLite database that cannot be
                 committed atomically. The transaction was rolled back, and the item was nacked.
         """
-        ignored = _ignores_result(sys._getframe(2))
+        ignored = inbox_blocks.ignores_result(sys._getframe(2))
         finish = before_commit(sys._getframe(2), _in_block)
         with self.once_many([item]) as fresh, self._undoing(not fresh, lambda: ignored):
+            refuse_early_ack(sys._getframe(2))
             yield bool(fresh)
             finish()
 
@@ -379,7 +375,7 @@ class Inbox:
                     f"item {item.id} belongs to another consumer; create one Inbox per consumer"
                 )
         fresh: dict[str, Item[T]] = {}
-        ignored = _ignores_result(sys._getframe(2))
+        ignored = inbox_blocks.ignores_result(sys._getframe(2))
         finish = before_commit(sys._getframe(2), _in_block)
         try:
             refuse_yield(1)

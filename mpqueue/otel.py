@@ -23,7 +23,7 @@ from typing import Any, Literal, overload
 
 import mpqueue
 from mpqueue import metrics
-from mpqueue._checks.background_work import refuse_background_work
+from mpqueue._checks.block_entry import refuse_early_ack
 from mpqueue._checks.block_resources import watch_resources
 from mpqueue._model.extension import header_dict
 from mpqueue._model.stats import Histogram
@@ -247,7 +247,7 @@ class Traced:
             start = time.perf_counter()
             try:
                 # Skip the frame of contextlib's __enter__().
-                refuse_background_work(sys._getframe(2))
+                refuse_early_ack(sys._getframe(2))
                 watch_resources(sys._getframe(2))
                 yield span
             except BaseException as error:

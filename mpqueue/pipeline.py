@@ -16,11 +16,12 @@ import functools
 import hashlib
 import json
 import math
+import sys
 from collections.abc import Mapping
 from typing import Any
 
 from mpqueue import _native
-from mpqueue._checks import uncommitted
+from mpqueue._checks import task_resources, uncommitted
 from mpqueue._core.consumer import Item
 from mpqueue._core.queue import Queue, require_queue
 from mpqueue._model import once
@@ -223,6 +224,8 @@ def forward(
         StaleItem: The item is already settled. Nothing was put.
         UnsettledItem: A put that the caller started after it first read the item is unfinished,
             such as one in an uncommitted `Batch`. Nothing was put or acked.
+        OSError: A file that the calling function writes to could not be flushed. Nothing was put
+            or acked.
         MpqueueError: The put, the flush or the ack failed. The item stays in its queue.
 
     Example:
@@ -241,6 +244,7 @@ def forward(
         )
     if not item._blocks:
         uncommitted.refuse_uncommitted(item._puts_started)
+        task_resources.flush_outputs(sys._getframe(1))
     put(item, queue, body, part="", headers=headers, timeout=timeout)
     if not item._blocks:
         item.ack()

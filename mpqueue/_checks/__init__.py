@@ -8,6 +8,7 @@ following modules detects one sign of incomplete work:
 - `system_commands`: Ctrl-C has killed a command that the work ran with `os.system()`.
 - `yield_check` and `task_flow`: A generator has passed the item to its caller.
 - `early_exit`: The block can end its loop before it has used the item, or only returns the item.
+- `skipped_work`: A loop is ending before it has used the value from `get()`.
 - `background_work`: The block only passes the work to a thread, task or process.
 - `late_commit`: The work is in a database transaction that is not committed.
 - `buffered_output`: The output of the work is still in the buffer of a file.

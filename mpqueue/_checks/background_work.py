@@ -148,7 +148,7 @@ def _early_calls(body: list[ast.stmt]) -> Iterator[tuple[int, list[str]]]:
     For `try: return f(...)` with `finally: q.task_done()`, yield `(line, ["f"])` even without a
     get(), because `f` may be a coroutine function.
     """
-    path = list(_flattened(body))
+    path = list(flattened(body))
     for start, first in enumerate(path):
         match first:
             case ast.Assign([value], ast.Call(ast.Attribute(queue, "get" | "get_nowait"))):
@@ -169,18 +169,18 @@ def _early_calls(body: list[ast.stmt]) -> Iterator[tuple[int, list[str]]]:
                 yield last.lineno, [ast.unparse(function)]
 
 
-def _flattened(body: list[ast.stmt]) -> Iterator[ast.stmt]:
+def flattened(body: list[ast.stmt]) -> Iterator[ast.stmt]:
     """Yield the statements of `body`, including those in `try`, `else` and `finally` clauses."""
     for statement in body:
         match statement:
             # These `except` clauses run only if get() fails, so they cannot process an item.
             case ast.Try([ast.Assign(_, ast.Call(ast.Attribute(_, "get" | "get_nowait"))) as get]):
-                yield from _flattened([get, *statement.orelse, *statement.finalbody])
+                yield from flattened([get, *statement.orelse, *statement.finalbody])
             case ast.Try(tried, handlers, orelse, finalbody):
-                yield from _flattened(tried)
+                yield from flattened(tried)
                 # Include the `except` clauses, because one of them may process the item.
                 yield ast.Try([], handlers, [], [])
-                yield from _flattened(orelse + finalbody)
+                yield from flattened(orelse + finalbody)
             case _:
                 yield statement
 
@@ -259,6 +259,13 @@ def _only_starters(block: ast.With) -> list[str]:
 
     Return an empty list if the block may also process the item itself or wait for the work.
     """
+    match block.items[0], block.body:
+        # In an inbox's block, `if fresh:` does not make the work optional.
+        case (
+            ast.withitem(ast.Call(ast.Attribute(_, "once")), ast.Name(fresh)),
+            [ast.If(ast.Name(tested), body, [])],
+        ) if fresh == tested:
+            block = ast.With([ast.withitem(block.items[0].context_expr)], body)
     nodes = [node for statement in block.body for node in _evaluated(statement)]
     starters = [
         node for node in nodes if isinstance(node, ast.Call) and called_name(node) in _STARTERS
@@ -284,8 +291,8 @@ def _only_starters(block: ast.With) -> list[str]:
     ]
     item = block.items[0].optional_vars or block.items[0].context_expr
     match block.items[0].context_expr:
-        # In `with traced.process(item):`, which uses otel.Traced, the item is the argument.
-        case ast.Call(ast.Attribute(_, "process"), [argument]):
+        # In `with traced.process(item):` and `with inbox.once(item):`, the item is the argument.
+        case ast.Call(ast.Attribute(_, "process" | "once"), [argument]):
             item = argument
     uses_item = _dependency_test([item], nodes)
     uses_result = _dependency_test(starters, nodes)

@@ -2,7 +2,7 @@
 
 import inspect
 import sys
-from types import CodeType
+from types import CodeType, FrameType
 
 from mpqueue._checks.background_work import candidate_blocks, refuse_background_work
 from mpqueue._checks.block_resources import nested_blocks, watch_resources
@@ -26,10 +26,15 @@ def check_block(depth: int = 0) -> bool:
     if not _needs_check(frame.f_code):
         return False
     refuse_yield(1 + depth)
-    refuse_background_work(frame)
-    refuse_early_exit(frame)
+    refuse_early_ack(frame)
     watch_resources(frame)
     return True
+
+
+def refuse_early_ack(frame: FrameType) -> None:
+    """Raise UnsettledItem if `frame` is entering a block that can end before its work is done."""
+    refuse_background_work(frame)
+    refuse_early_exit(frame)
 
 
 def _needs_check(code: CodeType) -> bool:

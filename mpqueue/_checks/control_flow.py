@@ -1,5 +1,6 @@
 """Follow the jumps in a function's bytecode."""
 
+import ast
 import bisect
 import dis
 from collections.abc import Container, Iterable
@@ -43,6 +44,20 @@ class ControlFlow:
     def named(self, opname: str) -> set[int]:
         """Return the offsets of all instructions with this name."""
         return {at for at, each in self.instructions.items() if each.opname == opname}
+
+    def within(self, nodes: Iterable[ast.stmt | ast.expr]) -> set[int]:
+        """Return the offsets of the instructions that were compiled from `nodes`."""
+        spans = [
+            ((each.lineno, each.col_offset), (each.end_lineno or 0, each.end_col_offset or 0))
+            for each in nodes
+            if hasattr(each, "lineno")  # A node that was not parsed has no position.
+        ]
+        return {
+            offset
+            for offset, each in self.instructions.items()
+            if (at := each.positions) and at.lineno and at.col_offset is not None
+            if any(start <= (at.lineno, at.col_offset) < end for start, end in spans)
+        }
 
     def successors(self, offset: int) -> list[int]:
         """Return the offsets that can run after this instruction, unless it raises."""

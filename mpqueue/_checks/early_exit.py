@@ -26,6 +26,7 @@ type _Loop = ast.For | ast.AsyncFor | ast.While
 _LOOPS = ast.For, ast.AsyncFor, ast.While
 _NEUTRAL = ast.withitem, ast.Compare, ast.UnaryOp, ast.If, ast.While
 _SCOPES = ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Lambda
+_LOGGERS = {"print", "debug", "info", "warning", "error", "exception", "critical"}
 _LEAVES_LOOP = (
     "can leave its loop at line {} before it has used its item, which would ack that item. Nothing "
     "was acked. Call item.release() before leaving the loop, or test the condition after the block"
@@ -78,7 +79,8 @@ def _problem(block: ast.With, loop: _Loop | None, tree: ast.AST) -> str:
     """Describe an early exit from `block`, or return "". `tree` is its function or module."""
     if loop and (line := _first_before_use(list(_exits(block)), block, loop, tree)):
         return _LEAVES_LOOP.format(line)
-    if line := _first_before_use(list(_shutdown_skips(block)), block, loop or tree, tree):
+    skips = list(_shutdown_skips(block))
+    if line := _first_before_use(skips, block, loop or tree, tree, ignore_sentinels=True):
         return _SKIPS_AT_SHUTDOWN.format(line)
     return _ONLY_RETURNS if _only_returns(block) else ""
 
@@ -97,18 +99,25 @@ def _only_returns(block: ast.With) -> bool:
     """Return whether `block` is `with consumer.reserve() as item: return item.value` or similar."""
     match block:
         case ast.With(
-            [ast.withitem(ast.Call() as call, ast.Name(item))],
-            [ast.Return(ast.Name(name) | ast.Attribute(ast.Name(name), "value" | "body"))],
+            [ast.withitem(ast.Call() as call, ast.Name(item))], [ast.Return(ast.expr() as result)]
         ):
-            return name == item and source.called_name(call) == "reserve"
+            is_copy = source.dotted_name(result) == item or _is_content(result, {item})
+            return is_copy and source.called_name(call) == "reserve"
     return False
 
 
-def _first_before_use(exits: list[ast.stmt], block: ast.With, scope: ast.AST, tree: ast.AST) -> int:
+def _first_before_use(
+    exits: list[ast.stmt],
+    block: ast.With,
+    scope: ast.AST,
+    tree: ast.AST,
+    *,
+    ignore_sentinels: bool = False,
+) -> int:
     """Return the line of the first of `exits` if it precedes the block's use of its item, or 0.
 
     `scope` is the loop or function that receives the item. `tree` is the enclosing function or
-    module.
+    module. If `ignore_sentinels` is true, a test such as `item.value is None` is not a use.
     """
     if not exits:
         return 0
@@ -118,9 +127,14 @@ def _first_before_use(exits: list[ast.stmt], block: ast.With, scope: ast.AST, tr
     closures = [x for x in ast.walk(tree) if isinstance(x, _SCOPES) and x is not tree]
     copies = _copies(block, names, tree, closures)
     variables = {name for each in copies for name in _assigned_by(each)}
+    # With `inbox.once(item) as fresh`, an exit that depends on `fresh` skips only a duplicate.
+    results = {source.dotted_name(x.optional_vars) for x in block.items if _wrapped_item(x)}
+    if any(name.id in results and _start(name) < end for name in _reads(block)):
+        return 0
     if any((names | variables) & _free_names(each) for each in closures):
         return 0
-    copied = {node for each in copies for node in ast.walk(each)}
+    neutral = [*copies, *filter(_wrapped_item, block.items)]
+    copied = {node for each in neutral for node in ast.walk(each)}
 
     def uses_in(node: ast.AST) -> Iterator[tuple[ast.Name, bool]]:
         yield from (use for use in _uses(node, names) if use[0] not in copied)
@@ -135,10 +149,50 @@ def _first_before_use(exits: list[ast.stmt], block: ast.With, scope: ast.AST, tr
     branches = (x for x in ast.walk(block) if isinstance(x, ast.If) and first in x.orelse)
     skipped = {node for branch in branches for each in branch.body for node in ast.walk(each)}
     uses = list(uses_in(scope))
-    if any(_start(name) < end and name not in skipped for name, _ in uses):
+    earlier = {name for name, _ in uses if _start(name) < end and name not in skipped}
+    logged = {node for each in ast.walk(scope) if only_logs(each) for node in ast.walk(each)}
+    tests = _sentinel_tests(scope) if ignore_sentinels else ()
+    if earlier - logged - {node for each in tests for node in ast.walk(each)}:
         return 0
-    inside = set(ast.walk(block))
+    # If the item was logged before the exit, logging it again is not work that the exit skips.
+    inside = set(ast.walk(block)) - earlier - (logged if earlier & logged else set())
     return first.lineno if any(name in inside and is_work for name, is_work in uses) else 0
+
+
+def only_logs(node: ast.AST) -> bool:
+    """Return whether `node` is a statement that prints or logs, and calls no other function."""
+    match node:
+        case ast.Expr(ast.Call() as call) if source.called_name(call) in _LOGGERS:
+            writes_file = any(each.arg == "file" for each in call.keywords)
+            inner = (x for each in (*call.args, *call.keywords) for x in ast.walk(each))
+            return not writes_file and not any(isinstance(x, ast.Call | ast.Await) for x in inner)
+    return False
+
+
+def is_shutdown_test(test: ast.expr) -> bool:
+    """Return whether `test` is true during a shutdown, judging by the name of a flag in it."""
+    if isinstance(test, ast.BoolOp) and isinstance(test.op, ast.Or):
+        return any(map(is_shutdown_test, test.values))
+    return bool(_SHUTDOWN_TEST.fullmatch(ast.unparse(test)))
+
+
+def _sentinel_tests(tree: ast.AST) -> Iterator[ast.expr]:
+    """Yield each comparison that controls an exit, as in `if item.value is None: break`."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.If(test, [*_, ast.Return() | ast.Continue() | ast.Break()]):
+                for part in test.values if isinstance(test, ast.BoolOp) else [test]:
+                    match part:
+                        case ast.Compare(left, [ast.Is() | ast.Eq()]) if source.dotted_name(left):
+                            yield left
+
+
+def _wrapped_item(entry: ast.withitem) -> str:
+    """Return the variable that `entry` passes to `Inbox.once()` or `Traced.process()`, or ""."""
+    match entry.context_expr:
+        case ast.Call(ast.Attribute(_, "once" | "process"), [ast.Name(item)]):
+            return item
+    return ""
 
 
 def _copies(
@@ -194,6 +248,8 @@ def _item_names(block: ast.With, scope: ast.AST) -> set[str]:
         called = getattr(getattr(entry.context_expr, "func", None), "attr", "")
         if isinstance(entry.context_expr, ast.Name) or called.startswith("reserve"):
             entered += map(source.dotted_name, (entry.context_expr, entry.optional_vars))
+        elif item := _wrapped_item(entry):
+            entered.append(item)
     if not isinstance(loop := scope, _LOOPS):
         return set(entered)
     # In `for item, value in pairs:`, the other variable may have been derived from the item.
@@ -231,13 +287,13 @@ def _exits(node: ast.AST, in_inner_loop: bool = False) -> Iterator[ast.stmt]:
 
 
 def _shutdown_skips(block: ast.With | ast.Try) -> Iterator[ast.stmt]:
-    """Yield the `return` or `continue` of each statement such as `if stopping: return`."""
+    """Yield the last statement of each branch such as `if stopping: return`."""
     for statement in block.body:
         match statement:
             case ast.With() | ast.Try():
                 yield from _shutdown_skips(statement)
-            case ast.If(test, [*_, ast.Return() | ast.Continue() as last]):
-                if _SHUTDOWN_TEST.fullmatch(ast.unparse(test)):
+            case ast.If(test, [*_, ast.Return() | ast.Continue() | ast.Break() as last]):
+                if is_shutdown_test(test):
                     yield last
 
 

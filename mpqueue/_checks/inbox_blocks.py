@@ -6,7 +6,7 @@ that ignores this result would process a redelivered item twice.
 
 import dis
 from collections.abc import Callable, Container, Iterable, Iterator
-from types import CodeType
+from types import CodeType, FrameType
 from typing import Any
 
 from mpqueue._checks.code_cache import code_cache
@@ -16,6 +16,11 @@ from mpqueue._util import log
 from mpqueue.exceptions import UnsettledItem
 
 USE_THE_LIST = "write `with inbox.once_many(items) as new:` and process every item in `new`"
+
+
+def ignores_result(caller: FrameType) -> bool:
+    """Return whether the `with` statement that `caller` is entering ignores the yielded value."""
+    return discards_result(caller.f_code, caller.f_lasti)
 
 
 @code_cache

@@ -19,7 +19,7 @@ import inspect
 import weakref
 from types import CodeType, FrameType
 
-from mpqueue._checks import task_resources
+from mpqueue._checks import skipped_work, task_resources
 from mpqueue._checks.call_stack import is_application
 from mpqueue._checks.code_cache import code_cache
 from mpqueue._checks.control_flow import ControlFlow
@@ -97,7 +97,8 @@ class TaskFlow:
         item is unfinished, it checks the caller's connections for uncommitted writes too.
         """
         has_resources = frames and task_resources.finish_work(frames[0], is_last_item)
-        worst = Verdict.FINISHED if has_resources else Verdict.PLAIN
+        may_skip = frames and skipped_work.skips(frames[0].f_code)
+        worst = Verdict.FINISHED if has_resources or may_skip else Verdict.PLAIN
         for index, frame in enumerate(frames):
             if id(code := frame.f_code) in _unchecked:
                 continue

@@ -112,6 +112,23 @@ def finish_work(frame: FrameType, is_last_item: bool) -> bool:
     return any(names)
 
 
+def flush_outputs(frame: FrameType) -> None:
+    """Flush the files that a caller of `pipeline.forward()` writes to. Raise OSError on failure."""
+    if not (cached := _cached_outputs(frame.f_code)):
+        found: set[str] = set()
+        with suppress(*source.UNREADABLE):
+            function = source.definition(frame.f_code)
+            look_up, module = partial(source.look_up, frame), frame.f_globals.get("__name__")
+            found = resources.used_by([function], look_up, module).outputs
+        cached.append(sorted(each for each in found if buffered_output.may_be_file(frame, each)))
+    buffered_output.flush(frame, cached[0])
+
+
+@code_cache
+def _cached_outputs(code: CodeType) -> list[list[str]]:
+    return []
+
+
 def _check_archives(frame: FrameType, names: list[str], is_last_item: bool) -> None:
     """Check the open compressed files in `names`, and remove the other names from that list."""
     # A function that finishes several items together may already have begun its next file, so stop

@@ -3,14 +3,14 @@
 The C extension reserves and settles items, and `mpqueue._core.iteration` provides iteration.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from types import EllipsisType
 from typing import TYPE_CHECKING, NoReturn
 
 import mpqueue
 from mpqueue import _native
 from mpqueue._core.dead_letters import PARKED, Select
-from mpqueue._core.iteration import IterationMixin
+from mpqueue._core.iteration import IterationMixin, refuse_loop
 from mpqueue._core.reserved import ReservedArray, ReservedBatch
 from mpqueue._native import Item
 from mpqueue._util.numpy_types import DTypeLike
@@ -62,6 +62,24 @@ class Consumer[T = bytes](_native.Consumer[T], IterationMixin[T]):
     ) -> None:
         """Take the consumer role. See `Queue.consumer()` for the arguments and errors."""
         super().__init__(queue, wait=wait, views=views, on_loss=on_loss)
+
+    def ack_many(self, items: Iterable[Item[T]], *, durable: bool = False) -> None:
+        """Ack several items, with at most one wait for the disk.
+
+        Args:
+            items: Items reserved by this consumer, in any order.
+            durable: If true, wait until the acks are on disk. See `Item.ack()`.
+
+        Raises:
+            TypeError: `items` is a consumer or an iterator such as drain(). Nothing was acked.
+            StaleItem: An item's reservation has ended. The other items are still acked.
+                Also raised, without acking anything, if an item belongs to another consumer.
+            FlushFailed: The acks could not be written to disk.
+            Closed: The consumer is closed.
+        """
+        if type(items) is not list:
+            refuse_loop(items)
+        super().ack_many(items, durable=durable)
 
     def reserve_buffer(
         self,

@@ -24,7 +24,7 @@ from mpqueue.exceptions import Closed, CodecError, MpqueueError, Sealed, StaleIt
 
 AckMode = Literal["manual", "on_read"]
 
-__all__ = ["IterationMixin", "LoopState", "ack_on_read", "release_if_interrupted"]
+__all__ = ["IterationMixin", "LoopState", "ack_on_read", "refuse_loop", "release_if_interrupted"]
 
 # How often a loop that is waiting for an item checks whether the caller has dropped an earlier one.
 _CHECK_INTERVAL_S = 0.1
@@ -278,6 +278,15 @@ class _Drain[T = bytes](_Follow[T]):
                     self._consumer.queue.flush()
                     deadline, warned = None, True
             time.sleep(_DRAIN_POLL_S)
+
+
+def refuse_loop(items: object) -> None:
+    """Raise TypeError if ack_many() would reserve new items by iterating over `items`."""
+    if isinstance(items, (LoopState, IterationMixin)):
+        raise TypeError(
+            "ack_many() was given a consumer or its iterator, so it would ack items that the "
+            "caller has never received. Nothing was acked. Pass a list of the finished items"
+        )
 
 
 def release_if_interrupted(item: Item[Any], error: type[BaseException]) -> None:

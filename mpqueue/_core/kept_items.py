@@ -25,8 +25,9 @@ _UNFINISHED_ADVICE = (
     "the queue with auto_ack=True"
 )
 _INTERRUPTED_ADVICE = (
-    "task_done() does not ack during sys.exit(), Ctrl-C or a cancellation, because the work may be "
-    "unfinished. Stop at a sentinel with break or return, and join worker threads before exiting. "
+    "task_done() does not ack during sys.exit(), Ctrl-C or a cancellation, or if the loop ends "
+    "before it has used the value from get(), because the work may be unfinished. To stop at a "
+    "sentinel, test its value and use break or return. Join worker threads before exiting. "
     "If you finish the work after Ctrl-C, call task_done() after the whole `try` statement, and "
     "not in its `except` or `finally` clause"
 )

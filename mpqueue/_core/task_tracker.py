@@ -27,7 +27,7 @@ from types import CodeType
 from typing import Any
 from weakref import WeakSet, WeakValueDictionary, ref
 
-from mpqueue._checks import blame, call_stack, executors, uncommitted, unwinding
+from mpqueue._checks import blame, call_stack, executors, skipped_work, uncommitted, unwinding
 from mpqueue._checks.background_work import refuse_early_task_done
 from mpqueue._checks.task_flow import TaskFlow, Verdict
 from mpqueue._checks.value_flow import failed_on_result
@@ -352,6 +352,12 @@ class TaskTracker(FastTasks):
         # With one item unfinished, raise if the caller has only started work in a thread or task.
         if stack.frames and not found and self._count == 1:
             refuse_early_task_done(stack.frames[0])
+        # The function may have left its loop at a shutdown without using the value from get().
+        skipped = None
+        if stack.frames and not found:
+            skipped = skipped_work.skipped_value(stack.frames[0], self._is_unfinished)
+        if skipped is not None:
+            value, found = skipped if value is ... else value, unwinding.interruption()
         is_last = self._count - self.deferred == 1
         verdict = Verdict.FINISHED if found else self._flow.check_done(stack.frames, is_last)
         caught_ctrl_c = not found and thread.interrupts not in (None, interrupts())
@@ -413,6 +419,12 @@ class TaskTracker(FastTasks):
         finally:
             with self._lock:  # Count task_done() after the ack, or join() could return early.
                 self.finished += 1
+
+    def _is_unfinished(self, value: object) -> bool:
+        """Return whether `value` is the value of an unfinished item."""
+        with self._lock:
+            self._merge_fast_path()
+            return id(value) in self._by_value or bool(self._sole and self._sole[0].value is value)
 
     def _finish(
         self,

@@ -16,7 +16,7 @@ from typing import Any, Self, overload
 
 from mpqueue._checks.blame import is_shutdown_since
 from mpqueue._core.consumer import Consumer, Item
-from mpqueue._core.iteration import LoopState
+from mpqueue._core.iteration import LoopState, refuse_loop
 from mpqueue._core.queue import Queue
 from mpqueue._native import is_shutdown, signals_handled
 from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
@@ -401,6 +401,7 @@ class AsyncConsumer[T = bytes]:
             FlushFailed: The acks could not be written to disk.
         """
         self._threads.check_process()
+        refuse_loop(items)
         items = list(items)
         # After close(), the `consumer` property would only raise Closed. Use the underlying
         # consumer directly, because it both refuses the ack and logs a warning about it.

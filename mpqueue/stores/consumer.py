@@ -7,7 +7,7 @@ from typing import Any, NoReturn, cast
 from mpqueue import stores
 from mpqueue._checks.interrupts import defer_signals
 from mpqueue._core.dead_letters import Select
-from mpqueue._core.iteration import IterationMixin, ack_on_read
+from mpqueue._core.iteration import IterationMixin, ack_on_read, refuse_loop
 from mpqueue.stores.item import StoreItem
 from mpqueue.stores.role import Role
 
@@ -185,12 +185,14 @@ class StoreConsumer[T = bytes](IterationMixin[T]):
             durable: Return only after the acks are on disk. The "sync" policy always does this.
 
         Raises:
+            TypeError: `items` is a consumer or an iterator such as drain(). Nothing was acked.
             StaleItem: Some items are neither in flight nor already acked. The others were acked. An
                 item that was redelivered after its lease expired causes only a logged warning.
             FlushFailed: The commit failed, and its outcome is unknown.
             Closed: The consumer or the queue is closed.
             NoSpace: The store has no space for the commit.
         """
+        refuse_loop(items)
         self._role.ack_many(items, durable)
 
     def nack(

@@ -20,6 +20,7 @@ from unittest import mock
 import pytest
 
 import mpqueue
+from mpqueue import pipeline
 from mpqueue._checks import resources
 from mpqueue._util.readiness import readable, writable
 from mpqueue.stores import MemoryStore, StoreQueue
@@ -516,3 +517,13 @@ def test_output_to_a_deleted_file_is_not_acked(
     command = [sys.executable, option, "-Wignore", "app.py"]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
     assert result.stderr.splitlines()[-1] == str(queued)
+
+
+def test_forward_flushes_the_output_of_its_caller(tmp_path: Path) -> None:
+    with mpqueue.Queue(tmp_path / "in") as source, mpqueue.Queue(tmp_path / "out") as target:
+        source.put_many([b"a", b"b"])
+        with source.consumer() as consumer, open(tmp_path / "log", "wb") as log:
+            for number, item in enumerate(consumer.drain(), 1):
+                log.write(item.body)
+                pipeline.forward(item, target, item.body)
+                assert (tmp_path / "log").read_bytes() == b"ab"[:number]

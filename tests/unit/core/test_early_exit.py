@@ -26,6 +26,11 @@ REFUSED = [
     FOR + "with contextlib.nullcontext():\n   if stop(): break\n   work(item.value)",
     FOR + "if item.seq == last: break\n  work(item.value)",
     FOR + "if stop(): break\n  work(item)",
+    FOR + "print('got', item.value)\n  if stop(): break\n  work(item.value)",
+    FOR + "if stop(): break\n  print(item.value)",
+    FOR + "if item.value is None or stop(): break\n  work(item.value)",
+    FOR + "job = item.value\n  if job == b'end': break\n  if stop(): break\n  work(job)",
+    "def fetch():\n with c.reserve() as item: return item.body.decode()\nwork(fetch())",
     FOR + "job = item.value\n  if stop(): break\n  work(job)",
     FOR + "a, b, _ = item.body.decode()\n  if stop(): break\n  work(a + b)",
     HANDLER.format(flag="stop", body="job = item.value[0]\n  if stop: return\n  work(job)"),
@@ -52,6 +57,9 @@ ALLOWED = [
     "for item in c.drain():\n with item, contextlib.nullcontext(item.value) as job:\n  work(job)\n"
     "  if stop(): break\n  print(item.value)",
     FOR + "work(item)\n  if stop(): break",
+    FOR + "print(work(item))\n  if stop(): break\n  str(item.value)",
+    FOR + "print(item.value); work(0)\n  if stop(): break\n  print(item.value)",
+    FOR + "if item.value is None: break\n  work(item)\n if stop(): break",
     FOR + "job = item.value\n  work(job)\n  if stop(): break\n  print(job)",
     FOR + "job = item.value\n  if job is None: break\n  work(job)\n if stop(): break",
     "work(0); c.take()\n" + FOR + "job = item.value\n  if c: break\n  print(job)\nwork(job)",
@@ -104,3 +112,36 @@ def test_an_exit_before_the_first_use_is_refused(q: Any, tmp_path: Path) -> None
 def test_other_exits_are_allowed(q: Any, tmp_path: Path) -> None:
     for number, code in enumerate(ALLOWED):
         assert run(q, code, tmp_path / f"program{number}.py") == (False, 2, 1), code
+
+
+def test_ack_many_does_not_reserve_items(q: Any) -> None:
+    q.put_many([b"job"] * 3)
+    with q.consumer() as consumer:
+        for items in consumer.drain(), consumer.follow(), consumer:
+            with pytest.raises(TypeError, match="never received"):
+                consumer.ack_many(items)
+    assert len(q) == 3
+
+
+@pytest.mark.parametrize(
+    ("body", "result"),
+    [
+        ("if stop(): break\n  if fresh: work(item.value)", (True, 0, 3)),
+        ("if fresh: pool.submit(work, item.value)", (True, 0, 3)),
+        ("if not fresh: break\n  work(item.value)\n if stop(): break", (False, 2, 1)),
+        ("if fresh: pool.submit(work, item.value).result()", (False, 3, 0)),
+    ],
+)
+def test_the_block_of_an_inbox_is_checked_too(
+    tmp_path: Path, body: str, result: tuple[bool, int, int]
+) -> None:
+    loop = f"for item in c.drain():\n with inbox.once(item) as fresh:\n  {body}"
+    code = (
+        "import concurrent.futures, sqlite3, mpqueue.inbox\n"
+        f"with contextlib.closing(sqlite3.connect({str(tmp_path / 'db')!r})) as db, \\\n"
+        "concurrent.futures.ThreadPoolExecutor() as pool:\n"
+        " db.execute('PRAGMA journal_mode=WAL')\n"
+        f" inbox = mpqueue.inbox.Inbox(db, c)\n{textwrap.indent(loop, ' ')}"
+    )
+    with mpqueue.Queue(tmp_path / "q") as q:
+        assert run(q, code, tmp_path / "program.py") == result
