@@ -386,8 +386,14 @@ class LogWriter(Forwarder):
         has_lines = delta.lines < delta.expected
         estimate = file.ledger.rewind(end, max(0, delta.lines)) if has_lines else oldest
         start, trailing = self._last_remaining(end, delta)
+        # The erased lines can include records from before `start`, if logd had written those again
+        # after an earlier loss.
+        if delta.copytruncate and self._lacks_any(max(oldest, estimate), start):
+            start = max(oldest, estimate)
         # Each branch computes `lost`, the number of missing lines that rewriting will not restore.
         if not start:  # No record was recognized in the log.
+            if delta.copytruncate and has_lines:
+                estimate = self._refine_by_size(estimate, end, delta)
             start = estimate if self._count_suffices(estimate, end, delta) else oldest
             if delta.copytruncate and start > oldest:
                 # The log was rotated by copying and truncating it (copytruncate). If another
@@ -420,6 +426,20 @@ class LogWriter(Forwarder):
         if resume_after > start:
             self._count_as_lost(self._count_records(start, resume_after), _EMPTIED_TWICE)
         return offset_of(resume_after)
+
+    def _refine_by_size(self, estimate: Position, end: Position, delta: Delta) -> Position:
+        """Correct an estimate of where a log ends, which assumed one line per record.
+
+        If the last records up to `end` have exactly as many lines and bytes as the log has lost,
+        return the position before them. Otherwise, return `estimate`.
+        """
+        sizes = [(x.body.count(b"\n"), len(x.body)) for x in self._stored(estimate, end)]
+        lines = size = 0
+        for records, (more_lines, more_bytes) in enumerate(reversed(sizes), 1):
+            lines, size = lines + more_lines, size + more_bytes
+            if (lines, size) == (delta.lines, delta.size):
+                return self._state.ledger.rewind(end, records)
+        return estimate
 
     def _position_before_file(self, end: Position, delta: Delta) -> Position:
         """Return a position before every record that was written to the changed file.
@@ -528,6 +548,16 @@ class LogWriter(Forwarder):
                     wanted.clear()  # The earlier records belong to an older file.
                 previous = each.offset[1]
                 wanted.update(map(hash, each.body[:-1].split(b"\n")))
+        return self._count_unfound(wanted, 3 if delta.copytruncate else 2), gone
+
+    def _lacks_any(self, after: Position, until: Position) -> bool:
+        """Return whether the newest log files lack a line of a stored record in (after, until]."""
+        records = self._stored(after, until) if after < until else ()
+        lines = (each.body[:-1].split(b"\n") for each in records)
+        return self._count_unfound(Counter(map(hash, chain.from_iterable(lines))), 3) > 0
+
+    def _count_unfound(self, wanted: Counter[int], files: int) -> int:
+        """Return how many lines are not in the newest `files` logs. `wanted` has their hashes."""
 
         def subtract(file: BinaryIO) -> None:
             wanted.subtract(
@@ -535,9 +565,9 @@ class LogWriter(Forwarder):
             )
 
         reader = LineReader(self._heartbeat)
-        for name in names_of(self._file.address)[: 3 if delta.copytruncate else 2]:
+        for name in names_of(self._file.address)[:files] if wanted else ():
             read(name, subtract)
-        return (+wanted).total(), gone
+        return (+wanted).total()
 
     def _locate(self, last: Offset, delta: Delta, backdated: bool) -> Offset | None:
         """Return the offset of the last record in a file that has replaced the log.

@@ -38,18 +38,17 @@ def test_output_is_synced_under_a_new_durability(
         assert (out.fileno(), 1) in synced
 
 
+@pytest.mark.parametrize("policy", ["group", "interval"])
 def test_a_log_is_synced_under_a_new_durability(
-    spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, policy: str
 ) -> None:
     with mpqueue.Queue(spool, durability="none") as queue:
         queue.put(b"line")
         log, synced = tmp_path / "log", []
-        set_after_start(monkeypatch, spool, "durability=group", logd.LogWriter)
-        monkeypatch.setattr(
-            os, "fdatasync", lambda fd: synced.append((os.fstat(fd).st_ino, len(queue)))
-        )
+        set_after_start(monkeypatch, spool, f"durability={policy}", logd.LogWriter)
+        monkeypatch.setattr(os, "fdatasync", lambda fd: synced.append((os.fstat(fd), len(queue))))
         assert main(["logd", str(spool), "--file", str(log), "--raw", "--until-empty"]) == 0
-        assert (log.stat().st_ino, 1) in synced
+        assert (log.stat().st_ino, 5, 1) in [(x.st_ino, x.st_size, depth) for x, depth in synced]
 
 
 def test_a_new_lease_does_not_expire(

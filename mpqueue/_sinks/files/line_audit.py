@@ -221,8 +221,8 @@ class Audit:
                 end = max(end, min(until, runs[-1][1]))
             if not self._lacks(found, first, end or until, saved, name == self._path):
                 return False
-        # If the writer has rewound to the end of an older copy, it relies on that copy's items.
-        return end > 0 or (bool(found) and until < last)
+        # If the writer resumes at the end of an older copy, it relies on that copy's items.
+        return end > 0 or (bool(found) and (until < last or found[-1][1] >= until))
 
     def was_copied_empty(self) -> bool:
         """Return whether logrotate may have copied the output file while it was still empty.

@@ -26,7 +26,7 @@ depends on the state of F:
 
 import errno
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from enum import Enum, auto
 from typing import BinaryIO, NamedTuple
 
@@ -66,6 +66,7 @@ class CopySearch(NamedTuple):
     tail_hash: int
     lines: int
     saved_ns: int  # The modification time of the checkpoint file.
+    written_ns: int  # The modification time of the output file at its last write, or 0.
     position_of: Callable[[bytes], Position | None] | None
     # Flushes a rotated copy, given its descriptor, before the writer treats its lines as stored.
     flush: Callable[[int], None]
@@ -87,8 +88,19 @@ class CopySearch(NamedTuple):
 
     def has_complete_copy(self) -> bool:
         """Return whether a rotated file has the output's first line and last 64 written bytes."""
-        rotated = line_files.names_of(self.path)[1:]
-        return any(line_files.read(name, self._is_complete) for name in rotated)
+        return any(line_files.read(name, self._is_complete) for name in self._recent_names())
+
+    def _recent_names(self) -> Iterator[str]:
+        """Yield the rotated files that are recent enough to have the last lines that were written.
+
+        If lines have no positions, an earlier log can have the same text as the output file. The
+        newest file is always included, because a program that copied it may have rounded its mtime.
+        """
+        for index, name in enumerate(line_files.names_of(self.path)[1:]):
+            status = stat_first(name) if index and not self.position_of else None
+            if status and status.st_mtime_ns < self.written_ns:
+                return
+            yield name
 
     def _examine(self, file: Descriptor | None) -> tuple[bool, bool]:
         """Return a pair: whether `file` has the expected first line, and whether it is complete.
@@ -118,6 +130,7 @@ class CopySearch(NamedTuple):
         for _ in range(2):  # Search twice, in case a copy is renamed or compressed meanwhile.
             if self.has_complete_copy():
                 return Fate.ROTATED
+            recent = set(self._recent_names())
             for name in line_files.names_of(self.path):
                 if (found := line_files.read(name, self._summarize_copy)) is None:
                     continue
@@ -126,10 +139,11 @@ class CopySearch(NamedTuple):
                 # This file has the right first line, but not the last bytes that were written. If
                 # lines include sequence numbers, the first line proves that it is a copy. Otherwise
                 # it could be an unrelated file, so require one more sign: the file is shorter than
-                # the original, it is newer than the checkpoint, or the original was emptied.
+                # the original, it is newer than the checkpoint, or it is recent and the original
+                # was emptied.
                 shorter = found.size < self.size or found.lines < self.lines
                 newer = (status := stat_first(name)) and status.st_mtime_ns >= self.saved_ns
-                if self.position_of or shorter or newer or emptied:
+                if self.position_of or shorter or newer or (emptied and name in recent):
                     return found
         return None
 

@@ -24,8 +24,9 @@ I6  F.mark is verified before each batch, refresh and checkpoint. If it is not t
 
 See `rotated_names` for rotation. A new F or F.mark gets the mode, owner and group of the last F.
 
-In synced mode, F is flushed after step 2, the checkpoint after step 3, and the directory after each
-rename. Otherwise a power cut may lose or duplicate entries.
+In synced mode, F is flushed after step 2 and the checkpoint after step 3. Otherwise a power cut may
+lose or duplicate entries of F. Rotated files are flushed in both modes, before the checkpoint stops
+describing them, because a loss in those files would go unnoticed.
 
 Other programs, such as logrotate, may move, truncate, replace or append to F. `RotatingFile`
 detects that before each batch, and continues at the end of whichever file is then named F. Its two
@@ -170,9 +171,10 @@ class RotatingFile:
             self._follow()
 
     def start_syncing(self) -> None:
-        """Flush every batch from now on. The next batch also flushes the earlier entries."""
+        """Flush the file now, and after every later batch."""
         self._synced = True
-        self._flush_directory()
+        if not self._lost:
+            self._flush(self._fd)
 
     @property
     def stale(self) -> bool:
@@ -353,13 +355,12 @@ class RotatingFile:
             os.fdatasync(fd)
 
     def _flush_directory(self) -> None:
-        if self._synced:
-            with descriptors.directory(os.path.dirname(self.path)) as fd:
-                os.fsync(fd)
+        with descriptors.directory(os.path.dirname(self.path)) as fd:
+            os.fsync(fd)
 
     def _flush_with_name(self, fd: int) -> None:
-        """If `synced`, flush a file and its directory, in case an earlier writer did not."""
-        self._flush(fd)
+        """Flush a file and its directory, in case an earlier writer did not."""
+        os.fdatasync(fd)
         self._flush_directory()
 
     def _rotate(self) -> None:
@@ -400,6 +401,8 @@ class RotatingFile:
         """Open or create the file at `path`, keeping its contents."""
         if self._file is not None and not self._file.closed:
             model: os.stat_result | None = os.fstat(self._fd)
+            if not self._synced:
+                os.fdatasync(self._fd)
             self._check_previous_file()
         else:
             model = descriptors.stat_first(f"{self.path}.1", f"{self.path}.mark")
@@ -455,7 +458,8 @@ class RotatingFile:
                 self._handle_missing_copy(erased=erased, known_loss=known_loss)
 
     def _copy_search(self) -> CopySearch:
-        saved = *self._end, self._lines, self._checkpoints.modified_ns()
+        written_ns = self._saved.mtime if self._saved else 0
+        saved = *self._end, self._lines, self._checkpoints.modified_ns(), written_ns
         return CopySearch(self.path, self._head, *saved, self._position_of, self._flush_with_name)
 
     def _check_new_file(self) -> None:
@@ -594,7 +598,7 @@ class RotatingFile:
             if rebooted and not saved.synced:
                 self._warn(
                     f"{path}: the system restarted and logd had not flushed the file, so lines may "
-                    "be duplicated or missing; set the queue's durability to group to prevent this"
+                    "be duplicated or missing; to prevent this, use a durability other than none"
                 )
             else:
                 # After a reboot, resume even if `appending` is false, because that flag is not

@@ -69,6 +69,7 @@ class TextLog(RotatingFile):
         """Open the file. `path`, `queue` and `options` are passed to `RotatingFile`."""
         self._matcher, self.was_restored = matcher, False
         self._first = 0  # See `Delta.first`.
+        self._written_ns = 0  # The file's modification time after the last write.
         self._keeps_first = False  # Whether the file that replaced the log has its entries.
         super().__init__(path, queue, **options)
 
@@ -77,6 +78,11 @@ class TextLog(RotatingFile):
         # A missing directory may be created again, so do not stop logd with an error.
         if os.path.isdir(os.path.dirname(self.path)):
             super().refresh(create=create)
+
+    @override
+    def _write_all(self, data: bytes) -> None:
+        super()._write_all(data)
+        self._written_ns = os.fstat(self._fd).st_mtime_ns
 
     @override
     def _with_preceding_lines(self, data: bytes) -> bytes:
@@ -145,7 +151,8 @@ class TextLog(RotatingFile):
         """Rewind `position` to rewrite an emptied file's lines, but no line more than once."""
         self._warn(
             f"{self.path}: the file was emptied or deleted and its directory has no readable copy, "
-            "so its lines count as missing; to prevent this, rotate the file by renaming it"
+            "so its lines count as missing; unless a power cut caused this, rotate the file by "
+            "renaming it"
         )
         last, repeated = self._position, self._start
         self._handle_damage(0, 0, b"", repeated)
@@ -199,10 +206,10 @@ class TextLog(RotatingFile):
 
     @override
     def _load(self, saved: Checkpoint | None) -> Checkpoint | None:
-        self._first = saved.first if saved else 0
+        self._first, self._written_ns = (saved.first, saved.mtime) if saved else (0, 0)
         # Describe the file now, because it can change while the `resume` callback examines it.
         return saved or describe(self.path, self._queue)
 
     @override
     def _complete(self, saved: Checkpoint) -> Checkpoint:
-        return saved._replace(first=self._first)
+        return saved._replace(first=self._first, mtime=self._written_ns)

@@ -125,10 +125,9 @@ def run(args: argparse.Namespace) -> int:
 
 
 class _Log(LogFile):
-    """A log file that is flushed after each batch if the queue's policy is `sync` or `group`.
+    """A log file that is flushed after each batch, unless the queue's policy is `none`.
 
-    If the queue's durability policy is changed to one of those while logd runs, flushing begins
-    with the next batch.
+    If that policy is changed while logd runs, flushing begins with the next batch.
     """
 
     def __init__(self, path: str, queue: mpqueue.Queue[Any], **options: Any) -> None:
@@ -136,7 +135,7 @@ class _Log(LogFile):
         super().__init__(path, queue.uuid, synced=self._must_sync(), **options)
 
     def _must_sync(self) -> bool:
-        return self._queue.options.durability in ("sync", "group")
+        return self._queue.options.durability != "none"
 
     def write(self, batch: Sequence[Record]) -> int:
         if self._file and not self._options["synced"] and self._must_sync():

@@ -436,16 +436,16 @@ def test_logd_notices_a_copytruncate_while_it_counts_appended_lines(
     assert (_write(spool, out, "4"), _text(out)) == (exit_codes.OK, "234")
 
 
-@pytest.mark.parametrize(("copy", "code"), [("0\n1\n2\n", 0), ("0\n2\n", exit_codes.CORRUPT)])
+@pytest.mark.parametrize(("copy", "text"), [("0\n1\n2\n", "3"), ("0\n2\n", "123")])
 def test_copytruncate_may_drop_the_lines_of_another_program(
-    spool: Path, out: Path, copy: str, code: int
+    spool: Path, out: Path, copy: str, text: str
 ) -> None:
     _write(spool, out, "012")
     Path(f"{out}.1").write_text(copy)
     out.write_text(out.read_text() + "#\n")
     _write(spool, out, "")
     os.truncate(out, 0)
-    assert (_write(spool, out, "3"), _text(out)) == (code, "3")
+    assert (_write(spool, out, "3"), _text(out)) == (exit_codes.OK, text)
 
 
 @pytest.mark.parametrize("others", [1, 4])
@@ -459,6 +459,56 @@ def test_uncounted_lines_in_a_copy_do_not_replace_a_batch(
     os.utime(f"{out}.1", (0, 0))
     os.truncate(out, 0)
     assert (_write(spool, out, "3"), _text(out)) == (exit_codes.OK, "0123")
+
+
+@pytest.mark.parametrize("command", ["logd", "forward"])
+def test_a_second_copytruncate_does_not_hide_a_rewritten_record(
+    spool: Path, out: Path, command: str
+) -> None:
+    _write(spool, out, "0", command)
+    shutil.copy(out, f"{out}.2")
+    _write(spool, out, "1", command)
+    write = RotatingFile._write_all
+
+    def truncate_and_write(file: RotatingFile, data: bytes) -> None:
+        patch.stop()
+        os.truncate(out, 0)
+        write(file, data)
+        shutil.copy(out, f"{out}.1")
+        os.utime(f"{out}.1", ns=(0, os.stat(out).st_mtime_ns - 1))
+
+    (patch := mock.patch.object(RotatingFile, "_write_all", truncate_and_write)).start()
+    _write(spool, out, "2", command)
+    _write(spool, out, "", command)
+    assert _text(out) == "212"
+    os.truncate(out, 0)
+    status = _write(spool, out, "", command)
+    assert (status, _text(out)) == ((0, "12") if command == "logd" else (7, ""))
+
+
+@pytest.mark.parametrize(("copy", "rewritten"), [("", "xx"), ("x\n", "x")])
+def test_an_earlier_log_with_the_same_text_is_not_a_copy(
+    spool: Path, out: Path, copy: str, rewritten: str
+) -> None:
+    Path(f"{out}.2").write_text("x\n" * 3)
+    os.utime(f"{out}.2", (0, 0))
+    _write(spool, out, "xx")
+    Path(f"{out}.1").write_text(copy)
+    os.truncate(out, 0)
+    assert (_write(spool, out, ""), _text(out)) == (exit_codes.OK, rewritten)
+
+
+def test_copytruncate_erases_a_record_with_several_lines(
+    spool: Path, out: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _write(spool, out, "012")
+    shutil.copy(out, f"{out}.1")
+    monkeypatch.setenv("MPQ_BOOT_ID", "next")  # The queue then stores none of the copy's records.
+    with mpqueue.Queue(spool) as q:
+        q.put(b"a\nb\nc")
+    _write(spool, out, "")
+    os.truncate(out, 0)
+    assert (_write(spool, out, ""), _text(out)) == (exit_codes.OK, "abc")
 
 
 def test_returning_to_a_log_does_not_repeat_the_records_of_another(spool: Path, out: Path) -> None:

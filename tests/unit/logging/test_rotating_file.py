@@ -324,6 +324,22 @@ def test_resuming_the_batch_of_an_unsynced_run_makes_the_file_durable(
     assert (disk.directory / "out").read_bytes().startswith(b"first\n")
 
 
+@pytest.mark.parametrize("max_bytes", [None, 8])
+def test_an_unsynced_run_flushes_each_rotated_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_bytes: int | None
+) -> None:
+    disk = Disk(tmp_path)
+    for module in rotating_file, checkpoint, descriptors:
+        monkeypatch.setattr(module, "os", disk)
+    with _open(out := disk.directory / "out", max_bytes=max_bytes) as file:
+        file.write([((1, 1), b"first\n")])
+        if max_bytes is None:  # Another program rotates the file.
+            disk.replace(out, f"{out}.1")
+        file.write([((1, 2), b"second\n")])
+    disk.cut_power(mock.Mock(random=lambda: 0))  # Lose every change that was not flushed.
+    assert Path(f"{out}.1").read_bytes() == b"first\n"
+
+
 def test_corrupt_offset_slot_falls_back_to_the_other_slot(tmp_path: Path) -> None:
     path = tmp_path / "out"
     with _open(path) as file:
