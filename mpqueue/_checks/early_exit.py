@@ -26,15 +26,17 @@ type _Loop = ast.For | ast.AsyncFor | ast.While
 _LOOPS = ast.For, ast.AsyncFor, ast.While
 _NEUTRAL = ast.withitem, ast.Compare, ast.UnaryOp, ast.If, ast.While
 _SCOPES = ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Lambda
-_LOGGERS = {"print", "debug", "info", "warning", "error", "exception", "critical"}
+# The calls that report progress, and the calls that may compute their arguments.
+_LOGGERS, _DESCRIBERS = {"print", "debug", "info"}, {"len", "repr", "str", "type"}
 _LEAVES_LOOP = (
     "can leave its loop at line {} before it has used its item, which would ack that item. Nothing "
-    "was acked. Call item.release() before leaving the loop, or test the condition after the block"
+    "was acked. Test the condition after the block"
 )
 _SKIPS_AT_SHUTDOWN = (
     "skips its item at line {} during a shutdown, which would ack that item without processing it. "
-    "Nothing was acked. Call item.release() before that line"
+    "Nothing was acked. Test the condition before or after the block"
 )
+_OR_RELEASE = ", or call item.release() when you skip the item"
 # An attribute of another object, such as `account.stopped`, may describe the data instead.
 _SHUTDOWN_TEST = re.compile(
     r"""
@@ -77,11 +79,18 @@ def early_exits(code: CodeType) -> dict[int, str]:
 
 def _problem(block: ast.With, loop: _Loop | None, tree: ast.AST) -> str:
     """Describe an early exit from `block`, or return "". `tree` is its function or module."""
-    if loop and (line := _first_before_use(list(_exits(block)), block, loop, tree)):
-        return _LEAVES_LOOP.format(line)
+    # An inbox's block can skip a duplicate, but cannot release its item.
+    is_inbox = any(map(_is_once, block.items))
+    remedy, duplicates = "" if is_inbox else _OR_RELEASE, _duplicate_branches(block)
+    exits = [each for each in _exits(block) if each not in duplicates]
+    if loop and (line := _first_before_use(exits, block, loop, tree)):
+        return _LEAVES_LOOP.format(line) + remedy
     skips = list(_shutdown_skips(block))
-    if line := _first_before_use(skips, block, loop or tree, tree, ignore_sentinels=True):
-        return _SKIPS_AT_SHUTDOWN.format(line)
+    match block.body[-1]:
+        case ast.If(test, _, []) if is_running_test(test):  # The missing `else` is the exit.
+            skips.append(ast.copy_location(ast.Pass(), test))
+    if line := _first_before_use(skips, block, loop or tree, tree, at_shutdown=True):
+        return _SKIPS_AT_SHUTDOWN.format(line) + remedy
     return _ONLY_RETURNS if _only_returns(block) else ""
 
 
@@ -112,12 +121,13 @@ def _first_before_use(
     scope: ast.AST,
     tree: ast.AST,
     *,
-    ignore_sentinels: bool = False,
+    at_shutdown: bool = False,
 ) -> int:
     """Return the line of the first of `exits` if it precedes the block's use of its item, or 0.
 
     `scope` is the loop or function that receives the item. `tree` is the enclosing function or
-    module. If `ignore_sentinels` is true, a test such as `item.value is None` is not a use.
+    module. `at_shutdown` is true if a shutdown flag controls the exits. Logging the item or testing
+    for a sentinel, as in `item.value is None`, then does not count as a use.
     """
     if not exits:
         return 0
@@ -127,10 +137,6 @@ def _first_before_use(
     closures = [x for x in ast.walk(tree) if isinstance(x, _SCOPES) and x is not tree]
     copies = _copies(block, names, tree, closures)
     variables = {name for each in copies for name in _assigned_by(each)}
-    # With `inbox.once(item) as fresh`, an exit that depends on `fresh` skips only a duplicate.
-    results = {source.dotted_name(x.optional_vars) for x in block.items if _wrapped_item(x)}
-    if any(name.id in results and _start(name) < end for name in _reads(block)):
-        return 0
     if any((names | variables) & _free_names(each) for each in closures):
         return 0
     neutral = [*copies, *filter(_wrapped_item, block.items)]
@@ -151,8 +157,8 @@ def _first_before_use(
     uses = list(uses_in(scope))
     earlier = {name for name, _ in uses if _start(name) < end and name not in skipped}
     logged = {node for each in ast.walk(scope) if only_logs(each) for node in ast.walk(each)}
-    tests = _sentinel_tests(scope) if ignore_sentinels else ()
-    if earlier - logged - {node for each in tests for node in ast.walk(each)}:
+    tested = {node for each in _sentinel_tests(scope) for node in ast.walk(each)}
+    if earlier - (logged | tested if at_shutdown else set()):
         return 0
     # If the item was logged before the exit, logging it again is not work that the exit skips.
     inside = set(ast.walk(block)) - earlier - (logged if earlier & logged else set())
@@ -160,12 +166,13 @@ def _first_before_use(
 
 
 def only_logs(node: ast.AST) -> bool:
-    """Return whether `node` is a statement that prints or logs, and calls no other function."""
+    """Return whether `node` is a statement that only prints or logs values."""
     match node:
         case ast.Expr(ast.Call() as call) if source.called_name(call) in _LOGGERS:
             writes_file = any(each.arg == "file" for each in call.keywords)
             inner = (x for each in (*call.args, *call.keywords) for x in ast.walk(each))
-            return not writes_file and not any(isinstance(x, ast.Call | ast.Await) for x in inner)
+            calls = {source.called_name(each) for each in inner if isinstance(each, ast.Call)}
+            return not writes_file and calls <= _DESCRIBERS
     return False
 
 
@@ -174,6 +181,14 @@ def is_shutdown_test(test: ast.expr) -> bool:
     if isinstance(test, ast.BoolOp) and isinstance(test.op, ast.Or):
         return any(map(is_shutdown_test, test.values))
     return bool(_SHUTDOWN_TEST.fullmatch(ast.unparse(test)))
+
+
+def is_running_test(test: ast.expr) -> bool:
+    """Return whether `test` is false during a shutdown, as `not stopping` and `running` are."""
+    match test:
+        case ast.UnaryOp(ast.Not(), operand):
+            return is_shutdown_test(operand)
+    return is_shutdown_test(ast.UnaryOp(ast.Not(), test))
 
 
 def _sentinel_tests(tree: ast.AST) -> Iterator[ast.expr]:
@@ -185,6 +200,27 @@ def _sentinel_tests(tree: ast.AST) -> Iterator[ast.expr]:
                     match part:
                         case ast.Compare(left, [ast.Is() | ast.Eq()]) if source.dotted_name(left):
                             yield left
+
+
+def _is_once(entry: ast.withitem) -> bool:
+    call = entry.context_expr
+    return isinstance(call, ast.Call) and source.called_name(call) == "once"
+
+
+def _tests_freshness(test: ast.expr, block: ast.With) -> bool:
+    """Return whether `test` reads `fresh`, if `block` is `with inbox.once(item) as fresh:`."""
+    results = {source.dotted_name(each.optional_vars) for each in filter(_is_once, block.items)}
+    return any(name.id in results for name in _reads(test))
+
+
+def _duplicate_branches(block: ast.With) -> set[ast.AST]:
+    """Return the nodes of an inbox's block that may run only for duplicates."""
+    found: set[ast.AST] = set()
+    for node in ast.walk(block):
+        if isinstance(node, ast.If) and _tests_freshness(node.test, block):
+            branch = node.orelse if isinstance(node.test, ast.Name) else node.body + node.orelse
+            found.update(each for statement in branch for each in ast.walk(statement))
+    return found
 
 
 def _wrapped_item(entry: ast.withitem) -> str:

@@ -11,6 +11,8 @@
 This is the counterpart of `early_exit`, but it does not refuse the code in advance, because the
 code is correct for `queue.Queue`. The compiler emits a separate copy of a `finally` clause for each
 `break`, `continue` and `return`, so the bytecode offset of the call shows which branch has run.
+
+A sentinel needs no processing, so it never counts as skipped.
 """
 
 import ast
@@ -23,29 +25,46 @@ from mpqueue._checks import source
 from mpqueue._checks.background_work import flattened
 from mpqueue._checks.code_cache import code_cache
 from mpqueue._checks.control_flow import ControlFlow
-from mpqueue._checks.early_exit import is_shutdown_test, only_logs
+from mpqueue._checks.early_exit import is_running_test, is_shutdown_test, only_logs
+from mpqueue._checks.task_resources import task_queues
 from mpqueue.exceptions import UnsettledItem
+
+_EXITS = ast.Break, ast.Continue, ast.Return
+_SIMPLE = str, bytes, int, float, bool, type(None)  # Comparing these runs no application code.
+
+
+class _Get(NamedTuple):
+    """A get() call whose result is assigned to variables."""
+
+    node: ast.stmt | ast.expr
+    variables: list[str]
+    path: list[ast.stmt]  # The statements that follow, in the order in which they run.
+    in_loop: bool
 
 
 class Skip(NamedTuple):
     """A branch that ends the work on a value before the value has been used."""
 
-    variable: str  # The variable that holds the result of get().
+    variables: list[str]  # The variables that hold the result of get(), or its parts.
+    sentinels: list[ast.expr]  # The constants and names that the function compares them with.
     last: ast.stmt  # The `break`, `continue` or `return` statement.
 
 
 def skipped_value(frame: FrameType, is_unfinished: Callable[[object], bool]) -> object:
     """Return the value that `frame` has skipped before its task_done() call, or None.
 
-    `is_unfinished` tells whether a value belongs to an unfinished item of the queue. The value None
-    is a sentinel and needs no processing, so it never counts as skipped.
+    `is_unfinished` tells whether a value belongs to an unfinished item of the queue. The result is
+    `...` if the frame has only parts of the value, as after `name, size = q.get()`.
 
     Raises:
         UnsettledItem: The loop would go on to skip every other item too.
     """
     if (skip := skips(frame.f_code).get(frame.f_lasti)) is None:
         return None
-    if (value := source.look_up(frame, skip.variable)) is None or not is_unfinished(value):
+    values = [source.look_up(frame, name) for name in skip.variables]
+    sentinels = [_value_of(frame, each) for each in skip.sentinels]
+    is_empty = all(_is_among(each, [None, "", b""]) for each in values)
+    if is_empty or any(_is_among(each, sentinels) for each in values):
         return None
     # Keeping every skipped item in flight could fill the queue and stall join(), so raise instead.
     if isinstance(skip.last, ast.Continue):
@@ -55,80 +74,149 @@ def skipped_value(frame: FrameType, is_unfinished: Callable[[object], bool]) -> 
             "was acked. Leave the loop with `break`, and do not wait for the remaining items with "
             "join(). To discard them, call purge() once the consumer is closed"
         )
-    return value
+    return values[0] if len(values) == 1 and is_unfinished(values[0]) else ...
+
+
+def _value_of(frame: FrameType, node: ast.expr) -> object:
+    if isinstance(node, ast.Constant):
+        return node.value
+    return source.look_up(frame, source.dotted_name(node))
+
+
+def _is_among(value: object, others: list[object]) -> bool:
+    comparable = (each for each in others if type(each) is type(value))
+    return any(each is value or (type(each) in _SIMPLE and each == value) for each in comparable)
 
 
 @code_cache
 def skips(code: CodeType) -> dict[int, Skip]:
     """Map each bytecode offset that runs only after a skip to that skip.
 
-    The result is empty if the function does not call task_done(), or has no source code.
+    The result is empty unless the function calls task_done() on one queue and has source code.
     """
     found: dict[int, Skip] = {}
     if "task_done" in code.co_names:
         with suppress(*source.UNREADABLE):
-            for skip, get, test, work in _find(source.definition(code), code):
-                found |= dict.fromkeys(_offsets_after(ControlFlow(code), get, test, work), skip)
+            for get in _gets_in(source.definition(code)):
+                # A nested function could use a cell variable without naming it here.
+                if not set(get.variables) & set(code.co_cellvars):
+                    for skip, test, work in _skips_after(get):
+                        offsets = _offsets_after(ControlFlow(code), get.node, test, work)
+                        found |= dict.fromkeys(offsets, skip)
     return found
 
 
-def _find(
-    tree: ast.AST, code: CodeType
-) -> Iterator[tuple[Skip, ast.stmt, ast.expr, list[ast.stmt]]]:
-    """Yield each skip, with its get() statement, its condition and the statements it bypasses."""
+def _gets_in(tree: ast.AST) -> Iterator[_Get]:
+    """Yield each get() call whose block or loop calls task_done() on that queue and no other."""
     for parent in ast.walk(tree):
-        body = getattr(parent, "body", None)
-        path = list(flattened(body)) if isinstance(body, list) else []
-        for start, get in enumerate(path):
-            match get:
-                case ast.Assign([ast.Name(name)], ast.Call(ast.Attribute(_, "get" | "get_nowait"))):
-                    # A nested function could use a cell variable without naming it here.
-                    if name not in code.co_cellvars:
-                        in_loop = isinstance(parent, ast.While | ast.For)
-                        for skip, test, work in _skips_in(path[start + 1 :], name, in_loop):
-                            yield skip, get, test, work
+        if not isinstance(body := getattr(parent, "body", None), list):
+            continue
+        path, in_loop = list(_unnested(body)), isinstance(parent, ast.While | ast.For)
+        # A loop's task_done() call can also follow the loop.
+        if len(queues := task_queues(parent) or task_queues(tree)) != 1:
+            continue
+        match parent:
+            case ast.For(target, ast.Call(ast.Name("iter")) as call) if _gets_from(call, queues):
+                yield _Get(call, _variables(target), path, in_loop)
+            case ast.While(test):
+                for node in ast.walk(test):
+                    if isinstance(node, ast.NamedExpr) and _gets_from(node.value, queues):
+                        yield _Get(test, [node.target.id], path, in_loop)
+        for index, statement in enumerate(path):
+            match statement:
+                case ast.Assign([target], value) | ast.AnnAssign(target, _, ast.expr() as value):
+                    if _gets_from(value, queues):
+                        yield _Get(statement, _variables(target), path[index + 1 :], in_loop)
 
 
-def _skips_in(
-    path: list[ast.stmt], name: str, in_loop: bool
-) -> Iterator[tuple[Skip, ast.expr, list[ast.stmt]]]:
-    for index, statement in enumerate(path):
+def _gets_from(value: ast.expr, queues: set[str]) -> bool:
+    """Return whether `value` is `q.get()`, or a call such as `await to_thread(q.get)`."""
+    call = value.value if isinstance(value, ast.Await) else value
+    methods = [call.func, *call.args[:1]] if isinstance(call, ast.Call) else []
+    names = {f"{queue}.{name}" for queue in queues for name in ("get", "get_nowait")}
+    return any(ast.unparse(each) in names for each in methods)
+
+
+def _variables(target: ast.expr) -> list[str]:
+    parts = getattr(target, "elts", [target])
+    return [each.id for each in parts] if all(isinstance(x, ast.Name) for x in parts) else []
+
+
+def _unnested(body: list[ast.stmt]) -> Iterator[ast.stmt]:
+    """Yield the statements of `body`, including those in `try` statements and in `with lock:`."""
+    for statement in flattened(body):
         match statement:
-            case ast.If(test, [*_, ast.Break() | ast.Return() | ast.Continue() as last] as body):
-                if _uses([test], name):
-                    return
-                leaves_loop = in_loop and not isinstance(last, ast.Continue)
-                work = [*statement.orelse, *path[index + 1 :]]
-                is_stop = is_shutdown_test(test) or (leaves_loop and not _is_none_test(test))
-                if is_stop and not _uses(body, name) and _uses(work, name):
-                    # End at the first use, because later statements include task_done() itself.
-                    end = next(at for at, each in enumerate(work) if _uses([each], name))
-                    yield Skip(name, last), test, work[: end + 1]
-        if _uses([statement], name):
+            case ast.With([ast.withitem(ast.Name() | ast.Attribute(), None)], inner):
+                yield from _unnested(inner)
+            case _:
+                yield statement
+
+
+def _skips_after(get: _Get) -> Iterator[tuple[Skip, ast.expr, list[ast.stmt]]]:
+    """Yield each skip after `get`, with its condition and the statements that it bypasses."""
+    names = set(get.variables)
+    branches = (each for each in get.path if isinstance(each, ast.If) and _exits(each))
+    tests = [part for each in branches for part in _parts(each.test)]
+    compared = {each: found for each in tests if (found := _sentinel_in(each, names))}
+
+    def uses(nodes: Iterable[ast.AST]) -> bool:
+        return any(_uses(each, names, compared) for each in nodes)
+
+    for index, statement in enumerate(get.path):
+        if isinstance(statement, ast.If) and _exits(statement) and not uses([statement.test]):
+            test, branch, rest = statement.test, statement.body, statement.orelse
+            is_shutdown = is_shutdown_test(test)
+            if not isinstance(branch[-1], _EXITS):
+                branch, rest, is_shutdown = rest, branch, is_running_test(test)
+            # Logging may be the whole work, so only a shutdown flag makes a logged value skipped.
+            was_logged = any(_mentions(x, names) for x in get.path[:index] if only_logs(x))
+            leaves_loop = get.in_loop and not isinstance(branch[-1], ast.Continue)
+            is_sentinel_test = all(each in compared for each in _parts(test))
+            is_stop = is_shutdown or (leaves_loop and not (is_sentinel_test or was_logged))
+            work = [*rest, *get.path[index + 1 :]]
+            if is_stop and not uses(branch) and uses(work):
+                # End at the first use, because later statements include task_done() itself.
+                end = next(at for at, each in enumerate(work) if uses([each]))
+                yield Skip(get.variables, [*compared.values()], branch[-1]), test, work[: end + 1]
+        if uses([statement]):
             return
 
 
-def _uses(nodes: Iterable[ast.AST], name: str) -> bool:
-    """Return whether `nodes` use a variable, except for logging, `is None` and task_done()."""
-    for node in nodes:
-        if isinstance(node, ast.Name) and node.id == name:
-            return True
-        is_done = isinstance(node, ast.Call) and source.called_name(node) == "task_done"
-        is_neutral = is_done or only_logs(node) or _is_none_test(node)
-        if not is_neutral and _uses(ast.iter_child_nodes(node), name):
-            return True
-    return False
+def _exits(statement: ast.If) -> bool:
+    """Return whether a branch of `statement` ends with `break`, `continue` or `return`."""
+    return any(isinstance(last, _EXITS) for last in statement.body[-1:] + statement.orelse[-1:])
 
 
-def _is_none_test(node: ast.AST) -> bool:
-    match node:
-        case ast.Compare(ast.Name(), [ast.Is()], [ast.Constant(None)]):
-            return True
-    return False
+def _parts(test: ast.expr) -> list[ast.expr]:
+    return test.values if isinstance(test, ast.BoolOp) else [test]
+
+
+def _sentinel_in(test: ast.expr, names: set[str]) -> ast.expr | None:
+    """Return the sentinel if `test` compares one of `names` with one, as in `job == STOP`."""
+    match test:
+        case ast.Compare(ast.Name(name), [ast.Is() | ast.Eq()], [other]) if name in names:
+            if isinstance(other, ast.Constant) or source.dotted_name(other):
+                return other
+        case ast.UnaryOp(ast.Not(), ast.Name(name)) if name in names:
+            return ast.Constant(None)
+    return None
+
+
+def _uses(node: ast.AST, names: set[str], neutral: Iterable[ast.AST]) -> bool:
+    """Return whether `node` uses one of `names`, outside logging, task_done() and `neutral`."""
+    is_done = isinstance(node, ast.Call) and source.called_name(node) == "task_done"
+    if is_done or only_logs(node) or node in neutral:
+        return False
+    is_name = isinstance(node, ast.Name) and node.id in names
+    return is_name or any(_uses(each, names, neutral) for each in ast.iter_child_nodes(node))
+
+
+def _mentions(node: ast.AST, names: set[str]) -> bool:
+    return any(isinstance(each, ast.Name) and each.id in names for each in ast.walk(node))
 
 
 def _offsets_after(
-    flow: ControlFlow, get: ast.stmt, test: ast.expr, work: list[ast.stmt]
+    flow: ControlFlow, get: ast.stmt | ast.expr, test: ast.expr, work: list[ast.stmt]
 ) -> set[int]:
     """Return the offsets that can be reached from `get` only through `test`, and without `work`."""
     gets, tests, works = flow.within([get]), flow.within([test]), flow.within(work)

@@ -153,14 +153,14 @@ def _find_names(frame: FrameType) -> _Names:
     if "task_done" in (code := frame.f_code).co_names:
         with suppress(*source.UNREADABLE):
             function = source.definition(code)
-            work = [loop for loop in _loops_in(function) if _task_queues(loop)] or [function]
+            work = [loop for loop in _loops_in(function) if task_queues(loop)] or [function]
             look_up, module = partial(source.look_up, frame), frame.f_globals.get("__name__")
             outputs, connections, imports = resources.used_by(work, look_up, module)
             entered = sorted(_entered_in(function))
             imports.update(x for x in map(look_up, entered) if type(x) is PendingImport)
             # If the function calls task_done() on several queues, unfinished writes could belong
             # to another queue's item, so check no connections or compressed files.
-            if len(_task_queues(function)) > 1:
+            if len(task_queues(function)) > 1:
                 return _Names(sorted(outputs), [], [], entered, [], [], list(imports))
             receivers = set().union(*map(source.receivers_in, work))
             sessions = [x for x in receivers if late_commit.is_session(look_up(x))]
@@ -185,13 +185,13 @@ def _loops_in(node: ast.AST) -> Iterator[ast.AST]:
 
 
 def _entered_in(function: ast.AST) -> set[str]:
-    blocks = (x for x in ast.walk(function) if isinstance(x, ast.With) and _task_queues(x))
+    blocks = (x for x in ast.walk(function) if isinstance(x, ast.With) and task_queues(x))
     entries = (entry for block in blocks for entry in block.items)
     names = {name for entry in entries for name in late_commit.names_in(entry)}
     return names.union(late_commit.names_in_decorators(function))
 
 
-def _task_queues(node: ast.AST) -> set[str]:
+def task_queues(node: ast.AST) -> set[str]:
     """Return the expressions on which `node` calls task_done(), such as "self.queue"."""
     attributes = (each for each in ast.walk(node) if isinstance(each, ast.Attribute))
     return {ast.unparse(each.value) for each in attributes if each.attr == "task_done"}

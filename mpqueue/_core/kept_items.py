@@ -27,9 +27,9 @@ _UNFINISHED_ADVICE = (
 _INTERRUPTED_ADVICE = (
     "task_done() does not ack during sys.exit(), Ctrl-C or a cancellation, or if the loop ends "
     "before it has used the value from get(), because the work may be unfinished. To stop at a "
-    "sentinel, test its value and use break or return. Join worker threads before exiting. "
-    "If you finish the work after Ctrl-C, call task_done() after the whole `try` statement, and "
-    "not in its `except` or `finally` clause"
+    "sentinel, compare the value with it and use break or return. Join worker threads before "
+    "exiting. If you finish the work after Ctrl-C, call task_done() after the whole `try` "
+    "statement, and not in its `except` or `finally` clause"
 )
 
 

@@ -85,6 +85,9 @@ class QueueListener(logging.handlers.QueueListener):
     flushed once for a batch of up to 256 records, and receives the whole batch again after a
     failure. The standard handlers, including `MemoryHandler`, are flushed after each record.
 
+    If a handler's `stream` is a regular file, the listener syncs that file after each batch and
+    before the acks, unless the queue's durability policy is "none".
+
     During an outage, the failed handler is retried indefinitely while the others continue.
     If so many records wait for it that the other handlers get no new ones, the waiting records are
     dead-lettered until it recovers. A record that is itself unwritable, for example because it is
@@ -407,6 +410,7 @@ class QueueListener(logging.handlers.QueueListener):
         handlers and return True. Read nothing while BACKLOG_RECORDS records are unsettled.
         """
         deadline = 0.0
+        self._watch.is_durable = self._consumer.queue.options.durability != "none"
         for _ in range(BATCH_RECORDS):
             if self._is_greenlet:  # A busy listener never waits, so let the other greenlets run.
                 time.sleep(0)
@@ -434,9 +438,9 @@ class QueueListener(logging.handlers.QueueListener):
             self._dispatch(item)
             if item.attempts > 1:
                 self._commit()
-            # Ack after each record, so that a crash repeats fewer records. Under durability="sync",
-            # each ack would wait for the disk, so ack only after the batch.
-            if not self._consumer._acks_wait():
+            # Ack after each record, so that a crash repeats fewer records. If each ack would
+            # have to wait for the disk, ack only after the batch.
+            if not (self._watch.unsynced.pending or self._consumer._acks_wait()):
                 self._settle()
             if time.monotonic() >= deadline:
                 break
@@ -484,6 +488,10 @@ class QueueListener(logging.handlers.QueueListener):
 
         A record that cannot be dead-lettered returns to the queue with a delay.
         """
+        try:
+            self._watch.unsynced.sync()
+        except OSError as error:
+            self._repeat_all(error)
         finished, self._watch.finished, items = self._watch.finished, [], []
         for delivery in finished:
             if delivery.error is None:
@@ -580,6 +588,18 @@ class QueueListener(logging.handlers.QueueListener):
         for delivery in reversed(list(self._unsettled)):
             self._release(delivery)
         self._watch.reset()
+
+    def _repeat_all(self, error: OSError) -> None:
+        """After a failed sync, have the unacked records passed to every handler again."""
+        text = f"cannot sync a log file, so its latest records will be written again: {error}"
+        records.print_to_stderr(records.notice(logging.ERROR, text))
+        keys = [_key(each.item) for each in self._unsettled if each.item is not None]
+        self._release_all()
+        self._watch.finished.clear()
+        for key in keys:
+            del self._progress[key]
+        if self._stopping.wait(PAUSE_MAX_S):
+            self._limit = 0  # Leave the records to the next listener.
 
     def _load_progress(self) -> None:
         """Read which handlers had written each unacked record when the previous listener stopped.

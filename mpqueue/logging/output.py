@@ -292,6 +292,8 @@ class Output:
             check_result(handler, "handle", result)
         if result and not (self._is_file and handler.stream) and _discards(handler):
             raise HandlerIsClosed(f"{handler!r} is closed or has no destination")
+        if result or not self._filters_first:
+            self._note_stream()
         if self._checks_stream and (result or not self._filters_first):
             files.refuse_deleted_stream(handler)
         # If no other handler was called, check again that the record had a destination. Another
@@ -314,6 +316,12 @@ class Output:
     def _flush(self, record: Any) -> None:
         if hasattr(self.handler, "flush"):
             check_result(self.handler, "flush", self.handler.flush())
+            self._note_stream()
+
+    def _note_stream(self) -> None:
+        """Have the listener sync the handler's file, if it has one, before the next ack."""
+        if self.watch.is_durable and (stream := getattr(self.handler, "stream", None)) is not None:
+            self.watch.unsynced.add(stream)
 
 
 def current() -> Output | None:

@@ -12,6 +12,7 @@ from mpqueue.logging.output import (
     Output,
     Write,
 )
+from mpqueue.logging.unsynced import UnsyncedFiles
 from mpqueue.logging.wrappers import Wrapped, copies, install_hooks, lock, loggers, owns, wrap
 
 # To free the handlers that the application has discarded, refresh() must unwrap handlers and wrap
@@ -32,6 +33,8 @@ class Watch:
         self.outputs: dict[int, Output] = {}  # Each handler's Output, by the handler's id().
         self.output: Output | None = None  # The Output of the handler that is being called, if any.
         self.finished: list[Delivery] = []
+        self.unsynced = UnsyncedFiles()
+        self.is_durable = True  # Whether written files are added to `unsynced`.
         self.adopted: dict[int, Wrapped] = {}  # The handlers created during the current write.
         self._watched = weakref.WeakValueDictionary[int, Wrapped]()
         self._refreshes = 0  # The refreshes since unattached handlers were last unwrapped.
@@ -138,6 +141,7 @@ class Watch:
     def close(self) -> None:
         """Restore the methods of the handlers that no other listener watches."""
         self._update([])
+        self.unsynced.close()
 
 
 def _is_idle_logger(target: Any) -> bool:

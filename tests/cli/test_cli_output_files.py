@@ -264,3 +264,18 @@ def test_logd_writes_items_with_a_schema_only_if_they_are_text(
         queue.put(1000)
         done = run_cli("logd", spool, "--file", tmp_path / "log", *options)
         assert (done.returncode, len(queue)) == ((0, 0) if form == "json" else (7, 1))
+
+
+@pytest.mark.parametrize("command", [["peek", "--jsonl"], ["dead", "list", "--json"]])
+def test_a_listing_in_a_file_is_durable(
+    spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: list[str]
+) -> None:
+    with mpqueue.Queue(spool) as q, q.consumer() as consumer:
+        q.put_many([b"fails", b"stays"])
+        consumer.reserve().dead_letter("failed")
+    synced = []
+    with (tmp_path / "out").open("w") as out:
+        monkeypatch.setattr(sys, "stdout", out)
+        monkeypatch.setattr(os, "fsync", lambda fd: synced.append((fd, os.fstat(fd).st_size)))
+        assert main([*command[:-1], str(spool), command[-1]]) == 0
+        assert (out.fileno(), out.tell()) in synced

@@ -188,6 +188,7 @@ def _print_selected(args: argparse.Namespace) -> int:
             code = exit_codes.OK if code == exit_codes.EMPTY else code
         # If -n ended the loop early, closing the generator makes it log any corruption.
         pairs.close()
+    output.sync_stdout()  # The user may drop the dead letters next.
     return selection.exit_code(exit_codes.CORRUPT if view.unreadable else code)
 
 

@@ -57,6 +57,7 @@ def run(args: argparse.Namespace) -> int:
                 print(json.dumps(json.loads(encode(record, record.body)) | fields))
             else:
                 print(_line(record))
+        output.sync_stdout()  # The user may remove the items next.
         if view.unreadable:
             output.report(
                 f"{args.path}: {count(view.unreadable, 'item', 'are')} corrupt and not shown; "

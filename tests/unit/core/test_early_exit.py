@@ -28,6 +28,7 @@ REFUSED = [
     FOR + "if stop(): break\n  work(item)",
     FOR + "print('got', item.value)\n  if stop(): break\n  work(item.value)",
     FOR + "if stop(): break\n  print(item.value)",
+    FOR + "if not stop(): work(item.value)",
     FOR + "if item.value is None or stop(): break\n  work(item.value)",
     FOR + "job = item.value\n  if job == b'end': break\n  if stop(): break\n  work(job)",
     "def fetch():\n with c.reserve() as item: return item.body.decode()\nwork(fetch())",
@@ -57,6 +58,8 @@ ALLOWED = [
     "for item in c.drain():\n with item, contextlib.nullcontext(item.value) as job:\n  work(job)\n"
     "  if stop(): break\n  print(item.value)",
     FOR + "work(item)\n  if stop(): break",
+    FOR + "print(item.value); work(0)\n  if len(work.__self__) == 2: break\n  len(item.body)",
+    FOR + "work(item)\n  if not stop(): str(item.value)\n if stop(): break",
     FOR + "print(work(item))\n  if stop(): break\n  str(item.value)",
     FOR + "print(item.value); work(0)\n  if stop(): break\n  print(item.value)",
     FOR + "if item.value is None: break\n  work(item)\n if stop(): break",
@@ -127,6 +130,8 @@ def test_ack_many_does_not_reserve_items(q: Any) -> None:
     ("body", "result"),
     [
         ("if stop(): break\n  if fresh: work(item.value)", (True, 0, 3)),
+        ("if not fresh: continue\n  if stop(): break\n  work(item.value)", (True, 0, 3)),
+        ("if fresh:\n   if stop(): break\n   work(item.value)", (True, 0, 3)),
         ("if fresh: pool.submit(work, item.value)", (True, 0, 3)),
         ("if not fresh: break\n  work(item.value)\n if stop(): break", (False, 2, 1)),
         ("if fresh: pool.submit(work, item.value).result()", (False, 3, 0)),

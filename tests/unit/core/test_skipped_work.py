@@ -19,7 +19,17 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*closed with . unacked item")
 # In each program, `work(job)` processes a value, and `stop()` is true once two are processed.
 GET = "while True:\n job = q.get()\n"
 FINALLY = GET + " try:\n  {}\n finally: q.task_done()"
+BODY = " try:\n  if stop(): break\n  work(job)\n finally: q.task_done()"
 SKIPS = [
+    "for job in iter(q.get, None):\n" + BODY,
+    "while (job := q.get()) is not None:\n" + BODY,
+    "while True:\n job: bytes = q.get()\n other = {}.get(1)\n" + BODY,
+    "while True:\n (job,) = q.get()\n" + BODY,
+    FINALLY.format("if job == b'end': break\n  if stop(): break\n  work(job)"),
+    FINALLY.format("if not job: break\n  print(len(job))\n  if stop(): break\n  work(job)"),
+    FINALLY.format("if not stop(): work(job)\n  else: break"),
+    "import threading; lock = threading.Lock()\n"
+    + FINALLY.format("with lock:\n   if stop(): break\n   work(job)"),
     FINALLY.format("if stop(): break\n  work(job)"),
     FINALLY.format("if stop():\n   print('leaving', job)\n   return\n  work(job)"),
     FINALLY.format("if job is None or stop(): break\n  work(job)"),
@@ -41,6 +51,7 @@ FINISHES = [
     FINALLY.format("if job == b'2' or stop(): work(job); break\n  work(job)"),
     FINALLY.format("if work.__self__: work(job); break\n  work(job)"),
     FINALLY.format("print(job); work(0)\n  if stop(): break"),
+    FINALLY.format("print(job); work(0)\n  if len(work.__self__) == 2: break\n  len(job)"),
     "def run(): work(job)\n" + FINALLY.format("run()\n  if stop(): break\n  str(job)"),
     "def step(dry_run):\n job = q.get()\n try:\n  if dry_run: return work(0)\n  work(job)\n"
     " finally: q.task_done()\nstep(True); step(False)",
@@ -72,10 +83,12 @@ def test_a_loop_that_would_skip_every_item_is_refused(opener: Open, tmp_path: Pa
         assert len(q) == 1
 
 
-def test_the_sentinel_none_is_acked(opener: Open, tmp_path: Path) -> None:
+@pytest.mark.parametrize("sentinel", [None, "", "end", 7])
+def test_a_sentinel_is_acked(opener: Open, tmp_path: Path, sentinel: object) -> None:
+    code = FINALLY.format("if stop(): break\n  if job == 'end' or job == END: break\n  work(job)")
     with opener(codec="json") as q:
-        q.put_many([1, 2, None])
-        assert (run(q, SKIPS[0], tmp_path / "program.py"), len(q)) == (2, 0)
+        q.put_many([1, 2, sentinel])
+        assert (run(q, "END = 7\n" + code, tmp_path / "program.py"), len(q)) == (2, 0)
 
 
 def test_a_skip_does_not_keep_the_items_of_other_threads(opener: Open) -> None:
