@@ -388,8 +388,9 @@ class LogWriter(Forwarder):
         start, trailing = self._last_remaining(end, delta)
         # The erased lines can include records from before `start`, if logd had written those again
         # after an earlier loss.
-        if delta.copytruncate and self._lacks_any(max(oldest, estimate), start):
-            start = max(oldest, estimate)
+        if delta.copytruncate and delta.first:
+            earliest = max(estimate, self._position_before_first(end, delta))
+            start = earliest if self._lacks_any(earliest, start) else start
         # Each branch computes `lost`, the number of missing lines that rewriting will not restore.
         if not start:  # No record was recognized in the log.
             if delta.copytruncate and has_lines:
@@ -448,13 +449,16 @@ class LogWriter(Forwarder):
         before. `delta.first` is not enough either, because it does not cover the records that a
         restored file already had.
         """
+        return self._position_before_first(self._state.ledger.rewind(end, delta.expected), delta)
+
+    def _position_before_first(self, until: Position, delta: Delta) -> Position:
+        """Return the position before the record `delta.first`, or `until` if that is lower."""
         ledger = self._state.ledger
-        oldest = ledger.rewind(end, delta.expected)
-        for span in ledger.between(0, oldest) if delta.first else ():
+        for span in ledger.between(0, until) if delta.first else ():
             if offset_of(span.last)[1] >= delta.first:
                 first = max(span.first, position_of((offset_of(span.first)[0], delta.first)))
                 return ledger.rewind(first - 1, 0)
-        return oldest
+        return until
 
     def _exclude_foreign_lines(
         self, missing: int, trailing: int, after: Position, until: Position, delta: Delta

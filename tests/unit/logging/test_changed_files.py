@@ -511,6 +511,18 @@ def test_copytruncate_erases_a_record_with_several_lines(
     assert (_write(spool, out, ""), _text(out)) == (exit_codes.OK, "abc")
 
 
+def test_a_long_erased_record_does_not_repeat_earlier_logs(spool: Path, out: Path) -> None:
+    _write(spool, out, "012")
+    out.rename(out.with_name("archived"))
+    _write(spool, out, "3")
+    shutil.copy(out, f"{out}.1")
+    with mpqueue.Queue(spool) as q:
+        q.put(b"a\nb\nc\nd")
+    _write(spool, out, "")
+    os.truncate(out, 0)
+    assert (_write(spool, out, ""), _text(out)) == (exit_codes.OK, "abcd")
+
+
 def test_returning_to_a_log_does_not_repeat_the_records_of_another(spool: Path, out: Path) -> None:
     _write(spool, out, "01")
     _write(spool, out.with_name("second"), "ab")
