@@ -148,8 +148,9 @@ class Reason(enum.Enum):
     DIVERGED = (
         "the sink has returned to a state from before a reboot of the queue's machine",
         "{problem}. If the queue's disk was rolled back to a snapshot at that reboot, the sink may "
-        "lack up to {} although it has later ones. Pass --acked resend and use another --name (for "
-        "a file sink, another file). If the disk was not rolled back, pass --acked skip instead",
+        "lack up to {} although it has later ones. In that case, pass --acked resend and use "
+        "another --name (for a file sink, another file). If the disk was not rolled back, pass "
+        "--acked skip, which still resends or counts the items after the sink's last one",
     )
     UNUSED = (
         "the {} has changed, and the sink has no items from this queue, so it is either a new sink "
