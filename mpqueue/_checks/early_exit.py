@@ -14,7 +14,7 @@ count as early exits only if a shutdown flag controls them.
 
 import ast
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from types import CodeType, FrameType
 
@@ -86,8 +86,8 @@ def _problem(block: ast.With, loop: _Loop | None, tree: ast.AST) -> str:
     if loop and (line := _first_before_use(exits, block, loop, tree)):
         return _LEAVES_LOOP.format(line) + remedy
     skips = list(_shutdown_skips(block))
-    match block.body[-1]:
-        case ast.If(test, _, []) if is_running_test(test):  # The missing `else` is the exit.
+    match block.body:
+        case [ast.If(test, _, [])] if is_running_test(test):  # The missing `else` is the exit.
             skips.append(ast.copy_location(ast.Pass(), test))
     if line := _first_before_use(skips, block, loop or tree, tree, at_shutdown=True):
         return _SKIPS_AT_SHUTDOWN.format(line) + remedy
@@ -165,10 +165,13 @@ def _first_before_use(
     return first.lineno if any(name in inside and is_work for name, is_work in uses) else 0
 
 
-def only_logs(node: ast.AST) -> bool:
+def only_logs(node: ast.AST, other_methods: Iterable[str] = ()) -> bool:
     """Return whether `node` is a statement that only prints or logs values."""
     match node:
-        case ast.Expr(ast.Call() as call) if source.called_name(call) in _LOGGERS:
+        case ast.Expr(ast.Call() as call) if source.called_name(call) in (
+            *_LOGGERS,
+            *other_methods,
+        ):
             writes_file = any(each.arg == "file" for each in call.keywords)
             inner = (x for each in (*call.args, *call.keywords) for x in ast.walk(each))
             calls = {source.called_name(each) for each in inner if isinstance(each, ast.Call)}

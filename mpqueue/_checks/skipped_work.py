@@ -30,7 +30,7 @@ from mpqueue._checks.task_resources import task_queues
 from mpqueue.exceptions import UnsettledItem
 
 _EXITS = ast.Break, ast.Continue, ast.Return
-_SIMPLE = str, bytes, int, float, bool, type(None)  # Comparing these runs no application code.
+_WARNINGS = "warning", "error"  # A branch that skips a value may log it at these levels too.
 
 
 class _Get(NamedTuple):
@@ -46,7 +46,7 @@ class Skip(NamedTuple):
     """A branch that ends the work on a value before the value has been used."""
 
     variables: list[str]  # The variables that hold the result of get(), or its parts.
-    sentinels: list[ast.expr]  # The constants and names that the function compares them with.
+    sentinel_tests: list[ast.expr]  # The function's tests of them, such as `job == STOP`.
     last: ast.stmt  # The `break`, `continue` or `return` statement.
 
 
@@ -62,9 +62,8 @@ def skipped_value(frame: FrameType, is_unfinished: Callable[[object], bool]) -> 
     if (skip := skips(frame.f_code).get(frame.f_lasti)) is None:
         return None
     values = [source.look_up(frame, name) for name in skip.variables]
-    sentinels = [_value_of(frame, each) for each in skip.sentinels]
-    is_empty = all(_is_among(each, [None, "", b""]) for each in values)
-    if is_empty or any(_is_among(each, sentinels) for each in values):
+    is_empty = all(each is None or (type(each) in (str, bytes) and not each) for each in values)
+    if is_empty or any(_is_true(each, frame) for each in skip.sentinel_tests):
         return None
     # Keeping every skipped item in flight could fill the queue and stall join(), so raise instead.
     if isinstance(skip.last, ast.Continue):
@@ -77,15 +76,12 @@ def skipped_value(frame: FrameType, is_unfinished: Callable[[object], bool]) -> 
     return values[0] if len(values) == 1 and is_unfinished(values[0]) else ...
 
 
-def _value_of(frame: FrameType, node: ast.expr) -> object:
-    if isinstance(node, ast.Constant):
-        return node.value
-    return source.look_up(frame, source.dotted_name(node))
-
-
-def _is_among(value: object, others: list[object]) -> bool:
-    comparable = (each for each in others if type(each) is type(value))
-    return any(each is value or (type(each) in _SIMPLE and each == value) for each in comparable)
+def _is_true(test: ast.expr, frame: FrameType) -> bool:
+    """Evaluate one of the function's own tests, which it may have skipped. It contains no call."""
+    with suppress(Exception):
+        code = compile(ast.Expression(test), frame.f_code.co_filename, "eval")
+        return bool(eval(code, frame.f_globals, dict(frame.f_locals)))
+    return False
 
 
 @code_cache
@@ -157,7 +153,7 @@ def _skips_after(get: _Get) -> Iterator[tuple[Skip, ast.expr, list[ast.stmt]]]:
     names = set(get.variables)
     branches = (each for each in get.path if isinstance(each, ast.If) and _exits(each))
     tests = [part for each in branches for part in _parts(each.test)]
-    compared = {each: found for each in tests if (found := _sentinel_in(each, names))}
+    compared = [each for each in tests if _is_sentinel_test(each, names)]
 
     def uses(nodes: Iterable[ast.AST]) -> bool:
         return any(_uses(each, names, compared) for each in nodes)
@@ -174,10 +170,14 @@ def _skips_after(get: _Get) -> Iterator[tuple[Skip, ast.expr, list[ast.stmt]]]:
             is_sentinel_test = all(each in compared for each in _parts(test))
             is_stop = is_shutdown or (leaves_loop and not (is_sentinel_test or was_logged))
             work = [*rest, *get.path[index + 1 :]]
-            if is_stop and not uses(branch) and uses(work):
+            if (
+                is_stop
+                and not uses(x for x in branch if not only_logs(x, _WARNINGS))
+                and uses(work)
+            ):
                 # End at the first use, because later statements include task_done() itself.
                 end = next(at for at, each in enumerate(work) if uses([each]))
-                yield Skip(get.variables, [*compared.values()], branch[-1]), test, work[: end + 1]
+                yield Skip(get.variables, compared, branch[-1]), test, work[: end + 1]
         if uses([statement]):
             return
 
@@ -191,15 +191,15 @@ def _parts(test: ast.expr) -> list[ast.expr]:
     return test.values if isinstance(test, ast.BoolOp) else [test]
 
 
-def _sentinel_in(test: ast.expr, names: set[str]) -> ast.expr | None:
-    """Return the sentinel if `test` compares one of `names` with one, as in `job == STOP`."""
+def _is_sentinel_test(test: ast.expr, names: set[str]) -> bool:
+    """Return whether `test` is a test such as `job == STOP` or `not job` of one of `names`."""
     match test:
-        case ast.Compare(ast.Name(name), [ast.Is() | ast.Eq()], [other]) if name in names:
-            if isinstance(other, ast.Constant) or source.dotted_name(other):
-                return other
-        case ast.UnaryOp(ast.Not(), ast.Name(name)) if name in names:
-            return ast.Constant(None)
-    return None
+        case ast.Compare(ast.Name(name), [ast.Is() | ast.Eq()], [other]):
+            effects = ast.Call, ast.Await, ast.NamedExpr, ast.Yield
+            return name in names and not any(isinstance(x, effects) for x in ast.walk(other))
+        case ast.UnaryOp(ast.Not(), ast.Name(name)):
+            return name in names
+    return False
 
 
 def _uses(node: ast.AST, names: set[str], neutral: Iterable[ast.AST]) -> bool:

@@ -279,6 +279,7 @@ class QueueListener(logging.handlers.QueueListener):
                 self._listen()
             finally:
                 del listeners[threading.get_ident()]
+                self._sync_files()  # The saved progress says that the files have the records.
                 blocked = [x.backlog[0] for x in self._outputs() if x.backlog and x.reported]
                 self._release_all()
                 self._save_progress({_key(each.delivery.item) for each in blocked})
@@ -479,6 +480,7 @@ class QueueListener(logging.handlers.QueueListener):
             for output in outputs:
                 output.flush()
             self._settle()
+        self._sync_files()  # Even if no record is finished, one handler may have written some.
         while self._counted:
             if not (item := self._counted.pop()).settled:
                 item._refund_attempt()
@@ -488,10 +490,7 @@ class QueueListener(logging.handlers.QueueListener):
 
         A record that cannot be dead-lettered returns to the queue with a delay.
         """
-        try:
-            self._watch.unsynced.sync()
-        except OSError as error:
-            self._repeat_all(error)
+        self._sync_files()
         finished, self._watch.finished, items = self._watch.finished, [], []
         for delivery in finished:
             if delivery.error is None:
@@ -588,6 +587,12 @@ class QueueListener(logging.handlers.QueueListener):
         for delivery in reversed(list(self._unsettled)):
             self._release(delivery)
         self._watch.reset()
+
+    def _sync_files(self) -> None:
+        try:
+            self._watch.unsynced.sync()
+        except OSError as error:
+            self._repeat_all(error)
 
     def _repeat_all(self, error: OSError) -> None:
         """After a failed sync, have the unacked records passed to every handler again."""

@@ -320,8 +320,11 @@ class Output:
 
     def _note_stream(self) -> None:
         """Have the listener sync the handler's file, if it has one, before the next ack."""
-        if self.watch.is_durable and (stream := getattr(self.handler, "stream", None)) is not None:
-            self.watch.unsynced.add(stream)
+        if self.watch.is_durable:
+            console = getattr(self.handler, "console", None)  # As in rich.logging.RichHandler.
+            for stream in getattr(self.handler, "stream", None), getattr(console, "file", None):
+                if stream is not None:
+                    self.watch.unsynced.add(stream)
 
 
 def current() -> Output | None:

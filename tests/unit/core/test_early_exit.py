@@ -60,6 +60,7 @@ ALLOWED = [
     FOR + "work(item)\n  if stop(): break",
     FOR + "print(item.value); work(0)\n  if len(work.__self__) == 2: break\n  len(item.body)",
     FOR + "work(item)\n  if not stop(): str(item.value)\n if stop(): break",
+    FOR + "print(item.value); work(0)\n  if not stop(): str(item.value)\n if stop(): break",
     FOR + "print(work(item))\n  if stop(): break\n  str(item.value)",
     FOR + "print(item.value); work(0)\n  if stop(): break\n  print(item.value)",
     FOR + "if item.value is None: break\n  work(item)\n if stop(): break",

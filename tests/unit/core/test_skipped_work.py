@@ -27,6 +27,7 @@ SKIPS = [
     "while True:\n (job,) = q.get()\n" + BODY,
     FINALLY.format("if job == b'end': break\n  if stop(): break\n  work(job)"),
     FINALLY.format("if not job: break\n  print(len(job))\n  if stop(): break\n  work(job)"),
+    FINALLY.format("if stop(): import logging; logging.warning('%s', job); break\n  work(job)"),
     FINALLY.format("if not stop(): work(job)\n  else: break"),
     "import threading; lock = threading.Lock()\n"
     + FINALLY.format("with lock:\n   if stop(): break\n   work(job)"),
@@ -83,12 +84,14 @@ def test_a_loop_that_would_skip_every_item_is_refused(opener: Open, tmp_path: Pa
         assert len(q) == 1
 
 
-@pytest.mark.parametrize("sentinel", [None, "", "end", 7])
+@pytest.mark.parametrize("sentinel", [None, "", "end", {"op": 7}, {}])
 def test_a_sentinel_is_acked(opener: Open, tmp_path: Path, sentinel: object) -> None:
-    code = FINALLY.format("if stop(): break\n  if job == 'end' or job == END: break\n  work(job)")
+    code = FINALLY.format(
+        "if stop(): break\n  if job == 'end' or job == END or not job: break\n  work(job)"
+    )
     with opener(codec="json") as q:
         q.put_many([1, 2, sentinel])
-        assert (run(q, "END = 7\n" + code, tmp_path / "program.py"), len(q)) == (2, 0)
+        assert (run(q, "END = {'op': 7}\n" + code, tmp_path / "program.py"), len(q)) == (2, 0)
 
 
 def test_a_skip_does_not_keep_the_items_of_other_threads(opener: Open) -> None:

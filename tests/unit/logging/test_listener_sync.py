@@ -1,8 +1,10 @@
 """The listener acks a record only after the handler's file is on disk."""
 
 import errno
+import gzip
 import logging
 import os
+import threading
 from contextlib import closing
 from logging.handlers import MemoryHandler, RotatingFileHandler
 from pathlib import Path
@@ -19,28 +21,65 @@ def _log(q: mpqueue.Queue, records: int) -> None:
         QueueHandler(q).handle(logging.makeLogRecord({"msg": str(number), "levelno": 20}))
 
 
+def _record_syncs(q: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch, logs: Path) -> set[int]:
+    """Return a set that receives each of 9 records if it is synced in `logs` before its ack."""
+
+    def sync(fd: int) -> None:
+        if (path := Path(os.readlink(f"/proc/self/fd/{fd}"))).parent == logs and path.exists():
+            lines = (gzip.decompress if path.suffix == ".gz" else bytes)(path.read_bytes()).split()
+            synced.update(int(line) for line in lines if int(line) >= 9 - len(q))
+
+    synced = set[int]()
+    logs.mkdir()
+    _log(q, 9)
+    monkeypatch.setattr(os, "fdatasync", sync)
+    monkeypatch.setattr(os, "fsync", sync)
+    return synced
+
+
+def _compress(source: str, dest: str) -> None:
+    Path(dest).write_bytes(gzip.compress(Path(source).read_bytes()))
+    os.remove(source)
+
+
 @pytest.mark.each_value
-@pytest.mark.parametrize("buffered", [False, True])
+@pytest.mark.parametrize("kind", ["plain", "buffered", "compressed"])
 @pytest.mark.parametrize("durability", ["group", "interval", "none"])
 def test_rotated_files_are_synced_before_the_acks(
     open_queue: OpenQueue,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     durability: str,
-    buffered: bool,
+    kind: str,
 ) -> None:
-    def fdatasync(fd: int) -> None:
-        lines = Path(f"/proc/self/fd/{fd}").read_text().split()
-        synced.update(int(line) for line in lines if int(line) >= 9 - len(q))  # Not yet acked.
-
-    q, synced = open_queue(durability=durability), set[int]()
-    _log(q, 9)
-    monkeypatch.setattr(os, "fdatasync", fdatasync)
-    monkeypatch.setattr(QueueListener, "_save_progress", lambda *_: None)
-    file = RotatingFileHandler(tmp_path / "log", maxBytes=7, backupCount=9)
-    with closing(file), QueueListener(q, MemoryHandler(4, target=file) if buffered else file):
+    q = open_queue(durability=durability)
+    synced = _record_syncs(q, monkeypatch, tmp_path / "logs")
+    file = RotatingFileHandler(tmp_path / "logs/log", maxBytes=7, backupCount=9)
+    if kind == "compressed":
+        file.rotator, file.namer = _compress, "{}.gz".format
+    handler = MemoryHandler(4, target=file) if kind == "buffered" else file
+    with closing(file), QueueListener(q, handler):
         pass
     assert (len(q), synced) == (0, set() if durability == "none" else set(range(9)))
+
+
+def test_files_are_synced_while_another_handler_fails(
+    open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def emit(record: logging.LogRecord) -> None:
+        if len(synced) == 9:
+            done.set()
+        raise ConnectionRefusedError
+
+    q, done, failing = open_queue(), threading.Event(), logging.Handler()
+    synced = _record_syncs(q, monkeypatch, tmp_path / "logs")
+    monkeypatch.setattr(failing, "emit", emit)
+    with (
+        closing(logging.FileHandler(tmp_path / "logs/log")) as file,
+        QueueListener(q, file, failing),
+    ):
+        done.wait()
+    assert len(q) == 9
 
 
 @pytest.mark.parametrize("recovers", [False, True])
