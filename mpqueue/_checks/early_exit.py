@@ -167,11 +167,9 @@ def _first_before_use(
 
 def only_logs(node: ast.AST, other_methods: Iterable[str] = ()) -> bool:
     """Return whether `node` is a statement that only prints or logs values."""
+    methods = {*_LOGGERS, *other_methods}
     match node:
-        case ast.Expr(ast.Call() as call) if source.called_name(call) in (
-            *_LOGGERS,
-            *other_methods,
-        ):
+        case ast.Expr(ast.Call() as call) if source.called_name(call) in methods:
             writes_file = any(each.arg == "file" for each in call.keywords)
             inner = (x for each in (*call.args, *call.keywords) for x in ast.walk(each))
             calls = {source.called_name(each) for each in inner if isinstance(each, ast.Call)}

@@ -152,8 +152,10 @@ def _skips_after(get: _Get) -> Iterator[tuple[Skip, ast.expr, list[ast.stmt]]]:
     """Yield each skip after `get`, with its condition and the statements that it bypasses."""
     names = set(get.variables)
     branches = (each for each in get.path if isinstance(each, ast.If) and _exits(each))
-    tests = [part for each in branches for part in _parts(each.test)]
+    tests = {part: each for each in branches for part in _parts(each.test)}
     compared = [each for each in tests if _is_sentinel_test(each, names)]
+    # A value such as b"reload" needs processing if the loop does some work for it and continues.
+    sentinels = [each for each in compared if not _works_and_continues(tests[each].body)]
 
     def uses(nodes: Iterable[ast.AST]) -> bool:
         return any(_uses(each, names, compared) for each in nodes)
@@ -177,7 +179,7 @@ def _skips_after(get: _Get) -> Iterator[tuple[Skip, ast.expr, list[ast.stmt]]]:
             ):
                 # End at the first use, because later statements include task_done() itself.
                 end = next(at for at, each in enumerate(work) if uses([each]))
-                yield Skip(get.variables, compared, branch[-1]), test, work[: end + 1]
+                yield Skip(get.variables, sentinels, branch[-1]), test, work[: end + 1]
         if uses([statement]):
             return
 
@@ -185,6 +187,18 @@ def _skips_after(get: _Get) -> Iterator[tuple[Skip, ast.expr, list[ast.stmt]]]:
 def _exits(statement: ast.If) -> bool:
     """Return whether a branch of `statement` ends with `break`, `continue` or `return`."""
     return any(isinstance(last, _EXITS) for last in statement.body[-1:] + statement.orelse[-1:])
+
+
+def _works_and_continues(branch: list[ast.stmt]) -> bool:
+    """Return whether `branch` ends with `continue`, and does more than log or call task_done()."""
+    *others, last = branch
+    return isinstance(last, ast.Continue) and not all(
+        only_logs(each, _WARNINGS) or _is_task_done(getattr(each, "value", each)) for each in others
+    )
+
+
+def _is_task_done(node: ast.AST) -> bool:
+    return isinstance(node, ast.Call) and source.called_name(node) == "task_done"
 
 
 def _parts(test: ast.expr) -> list[ast.expr]:
@@ -204,8 +218,7 @@ def _is_sentinel_test(test: ast.expr, names: set[str]) -> bool:
 
 def _uses(node: ast.AST, names: set[str], neutral: Iterable[ast.AST]) -> bool:
     """Return whether `node` uses one of `names`, outside logging, task_done() and `neutral`."""
-    is_done = isinstance(node, ast.Call) and source.called_name(node) == "task_done"
-    if is_done or only_logs(node) or node in neutral:
+    if _is_task_done(node) or only_logs(node) or node in neutral:
         return False
     is_name = isinstance(node, ast.Name) and node.id in names
     return is_name or any(_uses(each, names, neutral) for each in ast.iter_child_nodes(node))

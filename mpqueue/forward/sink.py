@@ -49,6 +49,9 @@ GROUP = "mpqueue.sinks"
 IN_DOUBT = "an earlier run found that items may have been lost before readers processed them"
 NO_RESPONSE = "the server did not respond within --timeout"
 ASYNC_FAILOVER = "a failover, because replication is asynchronous"  # See `BaseSink._rollback_risk`.
+REPLICA_SETTINGS = (  # See `Sink.unverified`.
+    "whether the replicas have safe settings, because a replica is checked only after its promotion"
+)
 
 _MODULES = {
     "exec": "exec",

@@ -19,6 +19,20 @@ from mpqueue._sinks.files.line_files import DATED, names_of
 from mpqueue._util.paths import lexists
 
 
+def require_listable(path: str) -> None:
+    """Raise PermissionError if this process cannot search for the rotated files of `path`."""
+    try:
+        os.scandir(directory := os.path.dirname(path)).close()
+    except PermissionError as error:
+        text = (
+            "cannot list the output file's directory, which is necessary to find rotated files and "
+            "to sync their names; give this user read permission for the directory"
+        )
+        raise PermissionError(error.errno, text, directory) from None
+    except FileNotFoundError, NotADirectoryError:
+        pass  # Opening the file reports this error.
+
+
 def shifts(path: str, backups: int | None) -> Iterator[tuple[str, str]]:
     """Yield the old and the new name for each step of a rotation with numbered names."""
     free = 1

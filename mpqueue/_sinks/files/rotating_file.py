@@ -95,7 +95,7 @@ class RotatingFile:
 
         Raises:
             BlockingIOError: Another process is writing the file.
-            OSError: The file or its checkpoint cannot be opened.
+            OSError: The file, its checkpoint or its directory cannot be opened.
         """
         self.path = os.path.realpath(path)
         self._queue, self._synced, self._max_bytes = queue, synced, max_bytes
@@ -117,6 +117,7 @@ class RotatingFile:
         self._inode = self._generation = self._size = 0
         self._tail = b""
         refuse_queue_file(self.path)
+        rotated_names.require_listable(self.path)
         self._attach()
 
     def _attach(self) -> None:

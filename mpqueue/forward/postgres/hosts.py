@@ -26,7 +26,7 @@ from mpqueue._util.plural import count
 from mpqueue.forward.background import Peers
 from mpqueue.forward.listed import Reporter
 from mpqueue.forward.postgres.connection_errors import combine_hosts, host_error, is_read_only
-from mpqueue.forward.sink import ASYNC_FAILOVER, SinkChanged, SinkUnavailable
+from mpqueue.forward.sink import ASYNC_FAILOVER, REPLICA_SETTINGS, SinkChanged, SinkUnavailable
 from mpqueue.forward.watchdog import Watchdog
 
 # Logging in takes longer than writing a batch, so the checks for a second primary reuse their
@@ -222,7 +222,7 @@ class Hosts:
         self._application: str | None = None
         # Probes run in other threads, and one that has timed out can still finish at any time.
         self._lock = threading.Lock()
-        self.unverified: list[str] = []  # Describes the hosts that the last check did not reach.
+        self.unverified: list[str] = []  # Describes what the last check did not verify.
 
     def connect(self, application: str, wanted: str) -> Any:
         """Return a new session to the first server that accepts writes. The caller must close it.
@@ -286,7 +286,8 @@ class Hosts:
         ]
         found = self._peers.ask(others)
         _check_one_cluster([own, *(each for each in found.values() if isinstance(each, Server))])
-        self.unverified = []
+        has_standby = any(isinstance(each, Server) and each.read_only for each in found.values())
+        self.unverified = [REPLICA_SETTINGS] if has_standby else []
         for number in others:
             if not isinstance(other := found.get(number), Server):
                 address, error = _label(self._hosts[number]), None

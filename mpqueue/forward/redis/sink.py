@@ -61,6 +61,7 @@ from mpqueue.forward.redis.requirements import if_permitted
 from mpqueue.forward.sink import (
     ASYNC_FAILOVER,
     NO_RESPONSE,
+    REPLICA_SETTINGS,
     BaseSink,
     RecordRefused,
     SinkChanged,
@@ -761,15 +762,14 @@ class RedisStream(BaseSink):
         # A promotion changes master_replid2. Do not use master_replid, which a backup can change.
         term = f"{info.get('run_id')} {info.get('master_replid2')}"
         self._term = _native.xxh64(term.encode()) if "run_id" in info else 0
-        self._rollback_risk = ""
+        self._rollback_risk, self.unverified = "", []
         if self._primary.topology in ("sentinel", "cluster") or replicas.count(self._client, info):
-            self._rollback_risk = ASYNC_FAILOVER
+            self._rollback_risk, self.unverified = ASYNC_FAILOVER, [REPLICA_SETTINGS]
         elif settings.get("appendonly") == "no":
             self._rollback_risk = "a crash, because it has no append-only file"
         elif settings.get("appendfsync") == "everysec":
             self._rollback_risk = "a power cut, because appendfsync is everysec"
         policy = settings.get("maxmemory-policy") or info.get("maxmemory_policy", "")
-        self.unverified = []
         if not info:
             self.unverified.append("whether the server is a primary, because INFO is not permitted")
         if not policy:

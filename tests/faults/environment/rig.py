@@ -7,6 +7,7 @@ it fails instead.
 
 import contextlib
 import ctypes
+import fcntl
 import hashlib
 import os
 import re
@@ -27,6 +28,7 @@ import pytest
 
 import forked
 import mpqueue
+from mpqueue._util import descriptors
 
 TIMEOUT = 60.0
 """Seconds after which a child process is considered hung."""
@@ -282,6 +284,17 @@ def small_ext4(directory: Path, size: int, options: str = "loop") -> Iterator[Pa
         yield target
     finally:
         subprocess.run([need_tool("umount"), "-l", str(target)], check=True)
+
+
+def cut_power(target: Path) -> None:
+    """Discard the unsynced changes of a filesystem from `small_ext4()`, and mount it again."""
+    ext4_ioc_shutdown, no_log_flush = 0x8004587D, 2  # See include/uapi/linux/ext4.h.
+    with descriptors.directory(target) as fd:
+        fcntl.ioctl(fd, ext4_ioc_shutdown, struct.pack("I", no_log_flush))
+    # Mount a copy, because another test's mount namespace can keep the original mounted.
+    copy = shutil.copy(target.with_name("image"), target.with_name("copy"))
+    unmount(target)
+    subprocess.run([need_tool("mount"), "-o", "loop", copy, target], check=True)
 
 
 # ---- Fault injection with shim.c

@@ -350,3 +350,16 @@ def test_an_existing_queue_can_be_shared_with_chmod(spool: Path, tmp_path: Path)
         assert run(USER, path, user, 0o600, "works") == [f"19 {turn}"]
     mpqueue.backup(path, home / "copy")
     assert {file.stat().st_mode & 0o666 for file in home.rglob("*")} == {0o660}
+
+
+def test_an_unreadable_output_directory_is_refused_with_a_remedy(tmp_path: Path) -> None:
+    need_root()
+    (logs := tmp_path / "logs").mkdir()
+    logs.chmod(0o333)
+    script = (
+        f"from mpqueue._sinks.files.text_log import TextLog{DROP_ROOT}"
+        "attempt(lambda: TextLog(os.fsdecode(args[0]), 'uuid', None, synced=False))"
+    )
+    (line,) = run(script, logs / "app.log")
+    assert line.startswith("PermissionError") and f"for the directory: '{logs}'" in line
+    assert not list(logs.iterdir())

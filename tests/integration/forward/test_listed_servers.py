@@ -244,6 +244,11 @@ def test_an_unreachable_nats_server_counts_only_if_it_is_listed() -> None:
                 sink.open(SOURCE)
 
 
+@pytest.mark.parametrize("kind", [KINDS["postgres"], KINDS["redis-sentinel"]], ids=["pg", "redis"])
+def test_the_check_does_not_vouch_for_replicas(cluster: Any, check: Check) -> None:
+    assert "unknown: whether the replicas have safe settings" in check(cluster.url)
+
+
 def test_the_check_names_an_unreachable_nats_server(check: Check) -> None:
     for server in run_server("nats"):
         text = check(f"{server.url},{CLOSED}", "--create")

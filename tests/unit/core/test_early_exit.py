@@ -1,5 +1,6 @@
 """A `with item:` block does not ack an item by leaving its loop before it has used the item."""
 
+import asyncio
 import contextlib
 import runpy
 import textwrap
@@ -10,6 +11,7 @@ from typing import Any
 import pytest
 
 import mpqueue
+from mpqueue.aio import AsyncQueue
 from mpqueue.stores import MemoryStore, StoreQueue
 
 FOR = "for item in c.drain():\n with item:\n  "
@@ -125,6 +127,29 @@ def test_ack_many_does_not_reserve_items(q: Any) -> None:
             with pytest.raises(TypeError, match="never received"):
                 consumer.ack_many(items)
     assert len(q) == 3
+
+
+def test_the_asyncio_ack_many_does_not_reserve_items(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with AsyncQueue(q) as wrapper, wrapper.consumer() as consumer:
+            for items in consumer.consumer.drain(), aiter(consumer):
+                with pytest.raises(TypeError, match="never received"):
+                    await consumer.ack_many(items)
+            assert len(q) == 1
+
+    with mpqueue.Queue(tmp_path / "q") as q:
+        q.put(b"job")
+        asyncio.run(main())
+
+
+def test_a_traced_block_is_checked_too(tmp_path: Path) -> None:
+    code = (
+        "import mpqueue.otel; traced = mpqueue.otel.Traced(c.queue)\n"
+        "for item in c.drain():\n with traced.process(item):\n"
+        "  if stop(): break\n  work(item.value)"
+    )
+    with mpqueue.Queue(tmp_path / "q") as q:
+        assert run(q, code, tmp_path / "program.py") == (True, 0, 3)
 
 
 @pytest.mark.parametrize(

@@ -26,6 +26,7 @@ SKIPS = [
     "while True:\n job: bytes = q.get()\n other = {}.get(1)\n" + BODY,
     "while True:\n (job,) = q.get()\n" + BODY,
     FINALLY.format("if job == b'end': break\n  if stop(): break\n  work(job)"),
+    FINALLY.format("if stop(): break\n  if job == b'3': work(0); continue\n  work(job)"),
     FINALLY.format("if not job: break\n  print(len(job))\n  if stop(): break\n  work(job)"),
     FINALLY.format("if stop(): import logging; logging.warning('%s', job); break\n  work(job)"),
     FINALLY.format("if not stop(): work(job)\n  else: break"),

@@ -1,6 +1,7 @@
 """The listener acks a record only after the handler's file is on disk."""
 
 import errno
+import fcntl
 import gzip
 import logging
 import os
@@ -10,9 +11,12 @@ from logging.handlers import MemoryHandler, RotatingFileHandler
 from pathlib import Path
 
 import pytest
+from rich.console import Console
+from rich.logging import RichHandler
 
 import mpqueue
 from conftest import OpenQueue
+from mpqueue._util import linux
 from mpqueue.logging import QueueHandler, QueueListener, listener
 
 
@@ -61,6 +65,29 @@ def test_rotated_files_are_synced_before_the_acks(
     with closing(file), QueueListener(q, handler):
         pass
     assert (len(q), synced) == (0, set() if durability == "none" else set(range(9)))
+
+
+def test_the_file_of_a_rich_handler_is_synced(
+    open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    q = open_queue()
+    synced = _record_syncs(q, monkeypatch, tmp_path / "logs")
+    with open(tmp_path / "logs/log", "w") as file:
+        plain = dict.fromkeys(["show_time", "show_level", "show_path"], False)
+        with QueueListener(q, RichHandler(console=Console(file=file), **plain)):
+            pass
+    assert (len(q), synced) == (0, set(range(9)))
+
+
+def test_a_sync_keeps_the_posix_lock_of_the_application(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    _log(q := open_queue(), 3)
+    with closing(logging.FileHandler(log := tmp_path / "log")) as handler, open(log) as other:
+        fcntl.lockf(handler.stream, fcntl.LOCK_EX)
+        with QueueListener(q, handler):
+            pass
+        assert (len(q), linux.is_locked(other.fileno(), 0)) == (0, True)
 
 
 def test_files_are_synced_while_another_handler_fails(
