@@ -5,6 +5,8 @@ ack unless the caller passes `ack="on_read"`. Otherwise the caller must settle (
 item. If it drops its last reference to an item without doing so, the loop raises UnsettledItem.
 """
 
+import gc
+import itertools
 import sys
 import time
 import weakref
@@ -282,6 +284,9 @@ class _Drain[T = bytes](_Follow[T]):
 
 def refuse_loop(items: object) -> None:
     """Raise TypeError if ack_many() would reserve new items by iterating over `items`."""
+    if type(items) is itertools.islice:  # Unlike map(), it passes the items to no other code.
+        for inner in gc.get_referents(items):
+            refuse_loop(inner)
     if isinstance(items, (LoopState, IterationMixin)):
         raise TypeError(
             "ack_many() was given a consumer or its iterator, so it would ack items that the "

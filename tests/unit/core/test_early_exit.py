@@ -5,6 +5,7 @@ import contextlib
 import runpy
 import textwrap
 from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -123,7 +124,7 @@ def test_other_exits_are_allowed(q: Any, tmp_path: Path) -> None:
 def test_ack_many_does_not_reserve_items(q: Any) -> None:
     q.put_many([b"job"] * 3)
     with q.consumer() as consumer:
-        for items in consumer.drain(), consumer.follow(), consumer:
+        for items in consumer.drain(), consumer.follow(), consumer, islice(consumer, 2):
             with pytest.raises(TypeError, match="never received"):
                 consumer.ack_many(items)
     assert len(q) == 3
