@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from mpqueue._util import compressed
 from mpqueue.logging import files
 from mpqueue.logging.record import is_feedback
+from mpqueue.logging.unsynced import UnsyncedFiles
 
 if TYPE_CHECKING:
     from mpqueue.logging.watch import Watch
@@ -293,7 +294,7 @@ class Output:
         if result and not (self._is_file and handler.stream) and _discards(handler):
             raise HandlerIsClosed(f"{handler!r} is closed or has no destination")
         if result or not self._filters_first:
-            self._note_stream()
+            self._note_files()
         if self._checks_stream and (result or not self._filters_first):
             files.refuse_deleted_stream(handler)
         # If no other handler was called, check again that the record had a destination. Another
@@ -316,20 +317,23 @@ class Output:
     def _flush(self, record: Any) -> None:
         if hasattr(self.handler, "flush"):
             check_result(self.handler, "flush", self.handler.flush())
-            self._note_stream()
+            self._note_files()
 
-    def _note_stream(self) -> None:
-        """Have the listener sync the handler's file, if it has one, before the next ack."""
+    def _note_files(self) -> None:
+        """Have the listener sync the handler's files, if it has any, before the next ack."""
         if self.watch.is_durable:
-            console = getattr(self.handler, "console", None)  # As in rich.logging.RichHandler.
-            for stream in getattr(self.handler, "stream", None), getattr(console, "file", None):
-                if stream is not None:
-                    self.watch.unsynced.add(stream)
+            self.watch.unsynced.add_handler(self.handler)
 
 
 def current() -> Output | None:
     """Return the `Output` of the handler that a listener is calling in this thread, or None."""
     return watch.output if (watch := listeners.get(threading.get_ident())) else None
+
+
+def unsynced_files() -> UnsyncedFiles | None:
+    """Return the files to sync if a listener that syncs is calling a handler in this thread."""
+    watch = listeners.get(threading.get_ident())
+    return watch.unsynced if watch and watch.output and watch.is_durable else None
 
 
 def current_record(uuid: str) -> logging.LogRecord | None:

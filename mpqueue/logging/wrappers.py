@@ -27,7 +27,9 @@ from mpqueue.logging.output import (
     check_result,
     current,
     listeners,
+    unsynced_files,
 )
+from mpqueue.logging.unsynced import AUDIT_EVENTS
 
 WRITING_METHODS = ("handle", "emit", "flush")
 
@@ -61,6 +63,8 @@ class Wrapped:
         for name, standard in (("emit", _FLUSHING_EMITS), ("flush", _CHEAP_FLUSHES)):
             if getattr(getattr(handler, name), "__func__", ...) not in standard:
                 wrappers[name] = _call
+        if isinstance(handler, logging.StreamHandler):
+            wrappers["flush"] = _flush_stream
         if isinstance(handler, logging.handlers.HTTPHandler):
             wrappers["getConnection"] = _checked_connection
         if getattr(type(handler), "send", None) is logging.handlers.SocketHandler.send:
@@ -183,7 +187,7 @@ def install_hooks() -> None:
     """Patch `logging` to detect when a handler is created, is copied or calls `handleError()`.
 
     `handleError()` is patched in the base class, because a wrapper on the instance would miss a
-    call of `super().handleError()`.
+    call of `super().handleError()`. An audit hook also detects the files that handlers open.
     """
     module: Any = logging
     module._addHandlerRef = functools.partial(_adopt, module._addHandlerRef)
@@ -195,6 +199,12 @@ def install_hooks() -> None:
         _handle_error(self, "handleError", functools.partial(standard, self), record)
 
     module.Handler.handleError = handle_error
+
+    def audit(event: str, args: tuple[Any, ...]) -> None:
+        if event in AUDIT_EVENTS and (unsynced := unsynced_files()):
+            unsynced.audit(event, args)
+
+    sys.addaudithook(audit)
 
 
 def loggers() -> list[Any]:
@@ -333,15 +343,26 @@ def _call(handler: Any, name: str, method: Callable[..., Any], *args: Any, **kwa
     return check_result(handler, name, method(*args, **kwargs))
 
 
+def _flush_stream(handler: Any, name: str, flush: Any, *args: Any, **kwargs: Any) -> Any:
+    """Call `flush`, and record the stream, because another handler may call emit() directly."""
+    result = check_result(handler, name, flush(*args, **kwargs))
+    if unsynced := unsynced_files():
+        unsynced.add_stream(getattr(handler, "stream", None))
+    return result
+
+
 def _roll_over(handler: Any, name: str, method: Any, *args: Any, **kwargs: Any) -> Any:
     call = functools.partial(method, *args, **kwargs)
     # A subclass may roll over before FileHandler.__init__() has set `baseFilename`.
     has_file = hasattr(handler, "baseFilename")
-    return files.roll_over(handler, call) if current() and has_file else call()
+    with unsynced.rotating() if (unsynced := unsynced_files()) else contextlib.nullcontext():
+        return files.roll_over(handler, call) if current() and has_file else call()
 
 
 def _rotate(handler: Any, name: str, method: Any, *args: Any, **kwargs: Any) -> Any:
     standard = len(args) == 2 and not kwargs  # A subclass may define an unrelated rotate().
+    if standard and (unsynced := unsynced_files()):
+        unsynced.add_path(args[1])  # A child process may write it, without an audit event.
     return files.rotate(method, *args) if standard and current() else method(*args, **kwargs)
 
 

@@ -17,18 +17,74 @@ import mpqueue
 from mpqueue.logging import QueueHandler
 from rig import cut_power, small_ext4
 
+pytestmark = pytest.mark.extended
+
 ITEMS = 60
 LISTENER = """
-import gzip, logging.handlers, os, sys, mpqueue.logging
+import gzip, io, logging.handlers, os, subprocess, sys, mpqueue.logging
+
 def compress(source, dest):
     with open(source, "rb") as plain, gzip.open(dest, "wb", compresslevel=0) as packed:
         packed.write(plain.read())
     os.remove(source)
-handler = logging.handlers.RotatingFileHandler("out", maxBytes=200, backupCount=99)
-handler.rotator = compress if sys.argv[2:] else None
-with mpqueue.logging.QueueListener(sys.argv[1], handler):
+
+def compress_and_stop(source, dest):  # The power fails before the batch ends.
+    compress(source, dest)
+    os.fsync(os.open("other", os.O_CREAT))
+    os._exit(0)
+
+def rotating(rotator=None, suffix=""):
+    handler = logging.handlers.RotatingFileHandler("out", maxBytes=200, backupCount=99)
+    handler.rotator, handler.namer = rotator, lambda name: name + suffix
+    return handler
+
+class Closing(logging.FileHandler):
+    def emit(self, record):
+        super().emit(record)
+        self.close()
+
+class Custom(logging.Handler):
+    def __init__(self, write, file=None):
+        super().__init__()
+        self.write, self.file = write, file
+    def emit(self, record):
+        self.write(self, record)
+
+def append(handler, record):
+    with open("out", "a") as file:
+        file.write(record.getMessage())
+
+class Tee(io.TextIOBase):
+    def __init__(self, *files):
+        self.files = files
+    def write(self, text):
+        for file in self.files:
+            print(text, file=file, flush=True)
+
+def copy(source, dest):
+    subprocess.run(["cp", source, dest], check=True)
+    os.remove(source)
+
+inner = logging.FileHandler("out")
+with mpqueue.logging.QueueListener(sys.argv[1], eval(sys.argv[2])):
     pass
 """
+HANDLERS = {
+    "rotating": "rotating()",
+    "gzip": "rotating(compress, '.packed')",
+    "child-rotator": "rotating(copy, '.copy')",
+    "closing": "Closing('out')",
+    "reopening": "Custom(append)",
+    "attribute": "Custom(lambda h, r: h.file.write(r.getMessage().encode()), open('out', 'wb', 0))",
+    "router": "Custom(lambda h, r: inner.emit(r))",
+    "tee": "logging.StreamHandler(Tee(inner.stream))",
+}
+
+
+def listen(handler: str) -> str:
+    return f'python -c {shlex.quote(LISTENER)} "$Q" {shlex.quote(handler)}'
+
+
 COMMANDS = {
     "get": 'mpqueue get "$Q" -n all >out',
     "exec": 'mpqueue exec "$Q" --batch 20 --until-empty -- cat >out',
@@ -37,24 +93,42 @@ COMMANDS = {
     "forward": 'mpqueue forward "$Q" "file:$PWD/out" --once',
     "export": 'mpqueue export "$Q" >out && mpqueue purge "$Q" --yes',
     "peek": 'mpqueue peek "$Q" --jsonl -n 100 >out && mpqueue purge "$Q" --yes',
-    "listener": f'python -c {shlex.quote(LISTENER)} "$Q"',
-    "listener-gzip": f'python -c {shlex.quote(LISTENER)} "$Q" gzip',
+    **{f"listener-{name}": listen(handler) for name, handler in HANDLERS.items()},
 }
 
 
-@pytest.mark.extended
+def log(q: mpqueue.Queue, numbers: range) -> None:
+    logger = logging.Logger("test")
+    logger.addHandler(QueueHandler(q))
+    for number in numbers:
+        logger.error("<%d>", number)
+
+
+def run(command: str, q: mpqueue.Queue, disk: Path) -> None:
+    functions = 'python() { "$PYTHON" -P "$@"; }; mpqueue() { python -m mpqueue "$@"; }; '
+    variables = {**os.environ, "PYTHON": sys.executable, "Q": q.path}
+    subprocess.run(functions + command, shell=True, check=True, cwd=disk, env=variables)
+
+
+def surviving(disk: Path) -> set[int]:
+    cut_power(disk)
+    text = b"".join(file.read_bytes() for file in disk.glob("out*"))
+    return set(map(int, re.findall(rb"<(\d+)>", text)))
+
+
 @pytest.mark.each_value
 @pytest.mark.parametrize("name", COMMANDS)
 def test_removed_items_are_in_the_output(tmp_path: Path, name: str) -> None:
-    functions = 'python() { "$PYTHON" -P "$@"; }; mpqueue() { python -m mpqueue "$@"; }; '
     with small_ext4(tmp_path, 16 << 20) as disk, mpqueue.Queue(tmp_path / "q") as q:
-        logger = logging.Logger("test")
-        logger.addHandler(QueueHandler(q))
-        for number in range(ITEMS):
-            logger.error("<%d>", number)
-        variables = {**os.environ, "PYTHON": sys.executable, "Q": q.path}
-        subprocess.run(functions + COMMANDS[name], shell=True, check=True, cwd=disk, env=variables)
-        assert len(q) == 0
-        cut_power(disk)
-        text = b"".join(file.read_bytes() for file in disk.glob("out*"))
-    assert set(map(int, re.findall(rb"<(\d+)>", text))) == set(range(ITEMS))
+        log(q, range(ITEMS))
+        run(COMMANDS[name], q, disk)
+        assert (len(q), surviving(disk)) == (0, set(range(ITEMS)))
+
+
+def test_a_compressed_copy_is_synced_before_its_source_is_deleted(tmp_path: Path) -> None:
+    with small_ext4(tmp_path, 16 << 20) as disk, mpqueue.Queue(tmp_path / "q") as q:
+        for numbers in range(10), range(10, ITEMS):  # Only the second run rotates the file.
+            log(q, numbers)
+            run(listen("rotating(compress_and_stop, '.gz')"), q, disk)
+        assert 0 < len(q) <= ITEMS - 10
+        assert surviving(disk) >= set(range(ITEMS - len(q)))

@@ -6,7 +6,7 @@ import gzip
 import logging
 import os
 import threading
-from contextlib import closing
+from contextlib import ExitStack, closing
 from logging.handlers import MemoryHandler, RotatingFileHandler
 from pathlib import Path
 
@@ -88,6 +88,26 @@ def test_a_sync_keeps_the_posix_lock_of_the_application(
         with QueueListener(q, handler):
             pass
         assert (len(q), linux.is_locked(other.fileno(), 0)) == (0, True)
+
+
+def test_a_batch_with_many_files_needs_few_descriptors(
+    open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def count(record: logging.LogRecord) -> bool:
+        counts.append(len(linux.open_descriptors()))
+        return False
+
+    _log(q := open_queue(), 1)
+    counts, last, synced = list[int](), logging.Handler(), set[int]()
+    last.addFilter(count)
+    monkeypatch.setattr(os, "fdatasync", lambda fd: synced.add(os.fstat(fd).st_ino))
+    with ExitStack() as stack:
+        paths = [tmp_path / f"tenant{number}" for number in range(100)]
+        handlers = [stack.enter_context(closing(logging.FileHandler(each))) for each in paths]
+        with QueueListener(q, last, *handlers, last):
+            pass
+    assert (len(q), counts[-1] - counts[0] <= 32) == (0, True)
+    assert synced >= {each.stat().st_ino for each in paths}
 
 
 def test_files_are_synced_while_another_handler_fails(
