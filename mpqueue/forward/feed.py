@@ -8,13 +8,15 @@ I3  At most one batch is reserved ahead of the one that is being sent.
 
 import contextlib
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from mpqueue._core.consumer import Consumer, Item
 from mpqueue._sinks.offsets import Sequencer
 from mpqueue.exceptions import MpqueueError
 from mpqueue.forward.record import Record, Records
+
+_SYNC_INTERVAL_S = 0.05  # While batches follow each other, they share one call of `before_ack`.
 
 
 class Batch(NamedTuple):
@@ -42,6 +44,9 @@ class Feed:
         self._max_bytes = max_bytes
         self.unacked: list[Item[Any]] = []
         """The items that the sink has confirmed, but that the caller has not acked yet."""
+        self.before_ack: Callable[[], object] | None = None
+        """A function that makes the confirmations durable, if the acks must not precede them."""
+        self._ack_at = 0.0
         self._current: Batch | None = None
         self._settled: Batch | None = None
         self._prefetched: Batch | Exception | None = None
@@ -84,6 +89,21 @@ class Feed:
             except (MpqueueError, OSError) as error:
                 self._prefetched = error
         return []
+
+    def ack(self, *, may_postpone: bool = False) -> None:
+        """Ack `unacked`. The state file must already list those items as confirmed.
+
+        If `may_postpone` is true, the items may be left to a later call, to save a sync.
+        """
+        if not self.unacked:
+            return
+        if self.before_ack is not None:
+            if may_postpone and time.monotonic() < self._ack_at:
+                return
+            self.before_ack()
+            self._ack_at = time.monotonic() + _SYNC_INTERVAL_S
+        self.consumer.ack_many(self.unacked)
+        self.unacked = []
 
     def release(self) -> None:
         """Return all unsettled items to the queue."""

@@ -278,6 +278,8 @@ class Forwarder:
             sequencer.rejected_up_to = file.state.rejected
             feed = Feed(consumer, sequencer, self._records, self._batch, self._batch_bytes)
             self._sink.prefetch = feed.prefetch
+            if self._sink._syncs_receipt and self._queue.options.durability != "none":
+                feed.before_ack = file.sync
             dead_before = self._queue._counter_stats().dead_items - self.dead
             reported = self._connected = False
             try:
@@ -624,13 +626,7 @@ class Forwarder:
     def _save_and_ack(self, feed: Feed, reconciler: Reconciler) -> None:
         if feed.unacked:
             reconciler.save()
-            self._ack(feed)
-
-    def _ack(self, feed: Feed) -> None:
-        """Ack `feed.unacked`. The state file must already list those items as confirmed."""
-        if feed.unacked:
-            feed.consumer.ack_many(feed.unacked)
-            feed.unacked = []
+            feed.ack()
 
     def _reject(self, feed: Feed, reconciler: Reconciler, item: Item[Any]) -> None:
         if is_dead_letter_queue(path := os.path.realpath(self._queue.path)):
@@ -700,14 +696,14 @@ class Forwarder:
         during the write, just before the sink commits, if the sink supports that and the records
         directly follow the sink's last record.
 
-        Unless `feed` is None, the items of the previous write are acked as soon as the records have
-        been added.
+        Unless `feed` is None, the items of the previous write can be acked as soon as the records
+        have been added.
         """
 
         def offer() -> None:
             reconciler.offer(records)
             if feed is not None:
-                self._ack(feed)
+                feed.ack(may_postpone=True)
 
         if feed is not None and reconciler.needs_acks(records):
             self._save_and_ack(feed, reconciler)

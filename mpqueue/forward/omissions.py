@@ -29,7 +29,15 @@ from mpqueue._core.forward_state import StateFile
 from mpqueue._core.queue import Queue
 from mpqueue._model.forwarding.bases import end_of
 from mpqueue._model.forwarding.forward_file import NAME
-from mpqueue._model.forwarding.ledger import Kind, Ledger, Position, Span, count_possible, offset_of
+from mpqueue._model.forwarding.ledger import (
+    Kind,
+    Ledger,
+    Position,
+    Span,
+    count_possible,
+    offset_of,
+    position_of,
+)
 from mpqueue._model.forwarding.omissions import MAX_OMISSIONS, Omissions
 from mpqueue._model.forwarding.reconciliation import Range
 from mpqueue._model.stats import Stats
@@ -55,6 +63,8 @@ class OmissionList:
         # queue has used. Each value is the queue's epoch at the forwarder's last write to the
         # server.
         self.diverged: dict[Range, int] = {}
+        # The ranges that would be in `diverged` if the server had not shown that it has the items.
+        self.verified: dict[Range, int] = {}
         # The part of `ranges` that the sink certainly lacks. It excludes any old ranges that were
         # merged to save space, because a merged range can include items that the sink has.
         self._exact: set[Range] = set()
@@ -95,7 +105,7 @@ class OmissionList:
 
     def clear(self) -> None:
         """Forget the ranges of omitted items that `load()` has collected, before a new probe."""
-        self.ranges, self.diverged, self._exact = set(), {}, set()
+        self.ranges, self.diverged, self.verified, self._exact = set(), {}, {}, set()
 
     def load(self, saved: Omissions | None, share: Range, last: Position) -> None:
         """Remember `saved`, the list of omitted items that was read from a newly opened sink.
@@ -119,7 +129,16 @@ class OmissionList:
         self._written = max(self.saved.epoch, offset_of(last)[0])
         after, until = self._file.reboots.unproven(self._written, after, until)
         if self.records_reboots and after < until and not self._sink._found_every_record:
-            self.diverged[after, until] = self._written
+            found = self.verified if self._has_all(after, until) else self.diverged
+            found[after, until] = self._written
+
+    def _has_all(self, after: Position, until: Position) -> bool:
+        """Return whether the sink can read back each record that the ledger lists in a range."""
+        ledger = self._file.ledger
+        if not (expected := count_possible(ledger.between(after, until))):
+            return False
+        stored = set(map(position_of, self._sink._read_back(offset_of(after + 1))))
+        return expected <= sum(each <= until and ledger.was_sent(each) for each in stored)
 
     @property
     def records_reboots(self) -> bool:

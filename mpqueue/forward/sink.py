@@ -238,6 +238,9 @@ class BaseSink(Sink):
     # Do not set it if the write starts a program. That program could receive the signal too, and
     # exit with status 0 without having stored the batch.
     _finishes_writes = False
+    # Whether the receipt must be durable before its items are acked. Set this if the sink forgets
+    # its offset when readers remove the records, because only the receipt then reveals a rollback.
+    _syncs_receipt = False
     _min_retain_s = 0.0  # While the forwarder runs, it retains acked items for at least this long.
     # Whether a failover can replace the sink with a server that has received different items.
     _can_fail_back = True
@@ -337,7 +340,8 @@ class BaseSink(Sink):
     def _read_back(self, first: Offset) -> Iterator[Offset]:
         """Yield the offsets of the records that the sink still has, starting at `first`.
 
-        It is called only if `_load_omissions()` returns None or `_has_outgrown()` returns True.
+        The order is unspecified. The forwarder calls this method only after a reboot of the queue's
+        machine, to check for records that the sink offset does not prove.
         """
         return iter(())
 

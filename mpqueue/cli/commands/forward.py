@@ -165,6 +165,8 @@ def _check(forwarder: Forwarder, sink: Sink, queue: mpqueue.Queue, allow_weak: b
             f"whether the newest items survive {risk}; to let the forwarder resend them, run "
             f"mpqueue set {shlex.quote(str(queue.path))} retain=10m"
         )
+    elif risk:
+        unverified.append(f"whether retain is long enough to resend the items lost in {risk}")
     if forwarder._lag:
         unverified.append(f"whether every replica has the newest items, because {forwarder._lag}")
     if forwarder._restored:

@@ -32,6 +32,8 @@ UNLISTED_REMOVALS = (
     "messages is too long or contradicts its counters"
 )
 
+FILLS_GAP = "the stream {}; the missing items will be sent again and arrive out of order"
+
 
 class Verdict(Enum):
     """What happened to the missing messages."""

@@ -15,10 +15,10 @@ choose whether to resend, unless one of these facts shows that nothing was lost:
   that are lost in those ways.
 - The subject has an unbroken chain from the queue's first message (see `nats.chain`).
 
-After a power cut on the queue's machine, the saved receipt can be older than the last confirmed
-message. The sink then compares the stream with an earlier check, which is safe. In particular, it
-ignores `undrained` unless the receipt's `offset` matches the last confirmed message, so an old
-receipt cannot hide the loss of a later message.
+The receipt is the only record of the confirmed message's stream sequence number, so the forwarder
+syncs it before it acks that message's item. Only under the durability policy `none` can a power cut
+leave a receipt that is older than the acks. The sink then compares the stream with an earlier
+check, and ignores `undrained` because the receipt's `offset` does not match the confirmed message.
 
 A backup that is restored into a running server counts as a restart (see `nats.marker`).
 """

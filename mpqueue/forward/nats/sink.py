@@ -26,8 +26,8 @@ from nats.js import errors as js_errors
 
 from mpqueue._model.forwarding.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
-from mpqueue.forward.nats import consumers, evidence, losses, marker, retention
-from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, end_of_chain
+from mpqueue.forward.nats import consumers, evidence, losses, marker, retention, rollback
+from mpqueue.forward.nats.chain import end_of_chain
 from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.create import await_leader, create_stream, describe_missing, has_stream
 from mpqueue.forward.nats.deliveries import DeliveryCheck, Stream
@@ -53,7 +53,7 @@ from mpqueue.forward.nats.receipt import (
 from mpqueue.forward.nats.rollout import Rollout
 from mpqueue.forward.nats.servers import Client, Servers, disconnect, leader_of, parse_url
 from mpqueue.forward.nats.timeout import unless_server_gone
-from mpqueue.forward.nats.topology import Topology
+from mpqueue.forward.nats.topology import ONE_REPLICA, Topology
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
     BaseSink,
@@ -74,7 +74,7 @@ class NatsSubject(BaseSink):
     receipt = 0
     # On SIGTERM, finish the current write. Readers may remove an interrupted write's messages, and
     # the next run could then not tell whether those messages were stored.
-    _finishes_writes = True
+    _finishes_writes = _syncs_receipt = True
     _notes: str | None = None
 
     def __init__(self, url: str, options: SinkOptions) -> None:
@@ -148,7 +148,7 @@ class NatsSubject(BaseSink):
 
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
-        work = self._publish(batch[: GAP_SEARCH_LIMIT // 2])
+        work = self._publish(batch[: rollback.BATCH_MAX])
         return self._run(unless_server_gone(self._client, work, self._describe))
 
     def close(self) -> None:
@@ -278,10 +278,7 @@ class NatsSubject(BaseSink):
         if checked_before and retention.find_lowered(limits, self._limits):
             raise SinkChanged(f"a limit of the stream {self._stream} was lowered")
         if self._clustered and config.num_replicas == 1:
-            self._warn_once(
-                f"the stream {self._stream} is stored on only one server of the cluster, so it "
-                f"cannot fail over; run nats stream edit {self._stream} --replicas 3"
-            )
+            self._warn_once(ONE_REPLICA.format(self._stream))
         self._readers_remove = config.retention != api.RetentionPolicy.LIMITS
         self._size_max = retention.size_limit(config, self._client.publish_limit)
         if obstacle := retention.find_obstacle(settings, self._subject, self._size_max):
@@ -527,7 +524,9 @@ class NatsSubject(BaseSink):
         if changed := changed and seen.has_sent:
             seen.forbidden = retention.forbids_removal(self._settings, self._running.version)
         baseline = await self._examine_consumers(saved, seen, changed)
-        return baseline._replace(first_seq=self._state.first_seq, lost=lost, limits=self._limits)
+        first, last = self._state.first_seq, self._state.last_seq
+        peak = rollback.next_peak(before.peak, self.receipt, last)
+        return baseline._replace(first_seq=first, lost=lost, limits=self._limits, peak=peak)
 
     async def _examine_consumers(self, saved: Receipt, seen: Evidence, changed: bool) -> Baseline:
         """Record in `seen` whether the stream's consumers received the newly removed messages."""
@@ -635,10 +634,7 @@ class NatsSubject(BaseSink):
         )
         contiguous = end_of_chain(links, contiguous, end, intact)
         if last and self._messages.offset(last) > contiguous and not self._readers_remove:
-            self._warn_once(
-                f"the stream {describe_gap(contiguous)}; the missing items will be sent again and "
-                "arrive out of order"
-            )
+            self._warn_once(evidence.FILLS_GAP.format(describe_gap(contiguous)))
         if contiguous == NO_OFFSET:
             return None, self._receipt_for(0, NO_OFFSET)
         if intact and contiguous == end and end not in numbers:
@@ -743,7 +739,10 @@ class NatsSubject(BaseSink):
         older = last is not None and self._messages.offset(last) < self._confirmed
         if older and not self._readers_remove and not self._offset_read:
             return False
-        state = await self._read_state()
+        state, peak = await self._read_state(), self._baselines[self._subject].peak
+        undone = rollback.was_undone(peak, seq, state.last_seq, self._source.sent_until - end[1])
+        if undone and self._settings["subjects"] == [self._subject]:
+            return False
         return bool(seq <= state.last_seq and state.messages < state.last_seq)
 
     async def _publish(self, batch: Sequence[Record]) -> int:

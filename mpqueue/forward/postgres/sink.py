@@ -763,12 +763,12 @@ class PostgresTables(BaseSink):
         try:
             yield
         except errors.UndefinedTable as error:
-            if not re.search("mpq_(message|source)", error.diag.message_primary or ""):
+            if not re.search("mpq_(message|source)", cause := error.diag.message_primary or ""):
                 remedy = "create that table, or correct the trigger or function that uses it"
                 raise SinkRefused(f"{one_line(error)}; {remedy}") from error
             with suppress(psycopg.Error, SinkUnavailable), self._watchdog.limit():
                 requirements.check_schema_usage(self._session)
-            refusal = SinkRefused(f"{one_line(error)}; pass --create to create the tables")
+            refusal = SinkRefused(f"{cause}; pass --create to create the tables")
             raise refusal._with_offset(None) from error
         except (errors.ProgrammingError, errors.IntegrityError) as error:
             raise SinkRefused(one_line(error) + row_security.remedy(error)) from error

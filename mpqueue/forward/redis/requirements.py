@@ -14,6 +14,16 @@ def major_version(info: dict[str, Any]) -> int:
     return int(str(info.get("redis_version", 0)).partition(".")[0])
 
 
+def unreadable(settings: dict[str, str], info: dict[str, Any], policy: str) -> Iterator[str]:
+    """Yield a phrase for `Sink.unverified` for each setting that the server did not reveal."""
+    if not info:
+        yield "whether the server is a primary, because INFO is not permitted"
+    if not policy:
+        yield "whether the server evicts keys, because INFO is not permitted"
+    if "appendfsync" not in settings:
+        yield "when the server syncs to disk, because CONFIG is not permitted"
+
+
 def refuse_weak(eviction_policy: str, info: dict[str, Any]) -> None:
     """Raise SinkRefused if the server may evict the stream or cannot reveal missing entries."""
     if not (eviction_policy and info):

@@ -11,6 +11,7 @@ import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from itertools import takewhile
 from typing import Any
 
 from redis import exceptions as errors
@@ -266,6 +267,13 @@ class RedisStream(BaseSink):
 
     def _save_omissions(self, text: str) -> None:
         omissions.save(self._client, self._key, text)
+
+    def _read_back(self, first: Offset) -> Iterator[Offset]:
+        try:
+            with suppress(errors.NoPermissionError):
+                yield from takewhile(first.__le__, self._offsets_back_from(self._last_id))
+        except FAILURES as error:
+            raise sink_error(error, reached=True, key=self._key) from None
 
     def _offsets_back_from(self, end: bytes) -> Iterator[Offset]:
         """Yield the offsets of the entries from the id `end` back to the first entry."""
@@ -770,12 +778,7 @@ class RedisStream(BaseSink):
         elif settings.get("appendfsync") == "everysec":
             self._rollback_risk = "a power cut, because appendfsync is everysec"
         policy = settings.get("maxmemory-policy") or info.get("maxmemory_policy", "")
-        if not info:
-            self.unverified.append("whether the server is a primary, because INFO is not permitted")
-        if not policy:
-            self.unverified.append("whether the server evicts keys, because INFO is not permitted")
-        if "appendfsync" not in settings:
-            self.unverified.append("when the server syncs to disk, because CONFIG is not permitted")
+        self.unverified += requirements.unreadable(settings, info, policy)
         if not self._options.allow_weak:
             requirements.refuse_weak(policy, info)
         if not (weakness := requirements.weak_persistence(settings, info)):

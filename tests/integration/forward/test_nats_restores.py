@@ -14,8 +14,10 @@ import mpqueue
 from brokers import Nats
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, forward_once, run_server, snapshot_before_an_ack
+from mpqueue._core.forward_state import StateFile
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkRefused, history, open_sink
+from mpqueue.forward.nats.receipt import Receipt
 from test_nats_removals import create_stream, nats, server, stored_bodies
 
 __all__ = ["forward_once", "nats", "server"]  # fixtures
@@ -364,3 +366,57 @@ def test_a_batch_that_arrives_after_a_restore_does_not_hide_it(
         assert (main(forward), len(q)) == (7, 9)
     assert main([*forward, "--acked=resend"]) == 0
     assert set(items[1:]) <= stored_bodies(nats)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("is_running", [False, True])
+def test_a_newer_backup_of_a_dedicated_stream_does_not_hide_a_loss(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, is_running: bool
+) -> None:
+    def send_and_back_up(items: int) -> Callable[[], None]:
+        q.put_many([b"old"] * items)
+        forward_once(nats.url)
+        nats.call(lambda js: js.purge_stream("mpq"))
+        forward_once(nats.url)
+        return take_snapshot(nats)
+
+    def restore_newer() -> None:
+        if forwarder.sent and backups:
+            backups.pop()()
+            q.put(b"last")
+
+    q = open_queue(retain=3600)
+    nats.call(lambda js: js.add_stream(name="mpq", subjects=[f"mpq.spool.{q.uuid}"]))
+    backups = [send_and_back_up(1), send_and_back_up(9)]
+    backups.pop(0)()
+    with mock.patch.object(history, "missing_records", return_value=()):  # They have expired.
+        forward_once(nats.url, code=5)
+    q.put(b"new")
+    forwarder = Forwarder(q, open_sink(nats.url, on_warning=print), on_warning=print)
+    forwarder.run(once=True, heartbeat=restore_newer if is_running else list)
+    restore_newer()
+    forward_once(nats.url)
+    assert [each.body for each in nats.stored(q.uuid)] == [b"new", b"last"]
+
+
+@pytest.mark.extended
+def test_the_receipt_is_synced_before_its_items_are_acked(
+    nats: Nats, open_queue: OpenQueue
+) -> None:
+    def flush(file: StateFile) -> None:
+        real_flush(file)
+        synced.append(Receipt.unpack(file.state.receipt).seq)
+
+    def ack_many(consumer: Any, items: Any) -> None:
+        assert max(int(each.body) for each in items) <= synced[-1]
+        real_ack_many(consumer, items)
+
+    q, synced = open_queue(), [0]
+    real_flush, real_ack_many = StateFile._flush, mpqueue.Consumer.ack_many
+    q.put_many([b"%d" % number for number in range(1, 41)])
+    with (
+        mock.patch.object(StateFile, "_flush", flush),
+        mock.patch.object(mpqueue.Consumer, "ack_many", ack_many),
+    ):
+        Forwarder(q, open_sink(nats.url, create=True), batch=2).run(once=True)
+    assert len(q) == 0
