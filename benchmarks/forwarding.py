@@ -236,7 +236,7 @@ def _round(deployment: Deployment, batch_count: int, scratch: Path) -> tuple[flo
     forward = load("mpqueue.forward")
     with (
         tempfile.TemporaryDirectory(dir=scratch) as directory,
-        load("mpqueue").Queue(Path(directory, "queue"), durability="none") as queue,
+        load("mpqueue").Queue(Path(directory, "queue")) as queue,
         contextlib.closing(client.send(batches)) as sending,
     ):
         next(sending)

@@ -27,13 +27,13 @@ class PrefetchingSink(MemorySink):
 def test_a_confirmation_is_saved_before_its_items_are_acked(
     open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, max_per_write: int
 ) -> None:
-    def check_and_ack(forwarder: forward.Forwarder, feed: forward.feed.Feed) -> None:
+    def check_and_ack(feed: forward.feed.Feed, **options: bool) -> None:
         saved = forward_file.read(q.path, q.uuid)
         assert all(item.seq <= saved.seq for item in feed.unacked)
-        ack(forwarder, feed)
+        ack(feed, **options)
 
-    q, sink, ack = open_queue(), PrefetchingSink(), forward.Forwarder._ack
-    monkeypatch.setattr(forward.Forwarder, "_ack", check_and_ack)
+    q, sink, ack = open_queue(), PrefetchingSink(), forward.feed.Feed.ack
+    monkeypatch.setattr(forward.feed.Feed, "ack", check_and_ack)
     q.put_many(BODIES)
     sink.max_per_write = max_per_write
     assert (run(q, sink, batch=3).sent, sink.bodies(), len(q)) == (10, BODIES, 0)
