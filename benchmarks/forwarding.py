@@ -3,10 +3,11 @@
 Both send the same 256-byte items in batches of 512 and wait for each confirmation. Both also make
 resending idempotent, with message ids in Redis and NATS and with a sink offset in the PostgreSQL
 transaction. The client reads its items from memory, whereas the forwarder reserves them from a
-queue, checks the sink offset and acks. The test suite's helpers start the servers locally, first
-alone and then replicated. Neither time includes creating the tables or the stream, or the wait of
-about two seconds before a queue first uses a replicated NATS stream. The forwarder's time includes
-connecting. So does that of the PostgreSQL client, for which connecting is expensive.
+queue with default options, checks the sink offset and acks. The test suite's helpers start the
+servers locally, first alone and then replicated. Neither time includes creating the tables or the
+stream, or the wait of about two seconds before a queue first uses a replicated NATS stream. The
+forwarder's time includes connecting. So does that of the PostgreSQL client, for which connecting is
+expensive.
 
 The speed of a disk or a virtual CPU can change from one second to the next. Within a round, the
 forwarder and the client therefore take turns of a few batches, and each is timed only during its

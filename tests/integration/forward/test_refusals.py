@@ -597,6 +597,7 @@ def test_check_reports_an_unwritable_redis_and_unknown_settings(
         assert "unknown: whether retain is long enough" in check(0)
         client.config_set("appendfsync", "always")
         assert ": OK;" in check(0)
+        client.config_set("appendfsync", "everysec")
         assert not client.exists(f"mpq:spool:{q.uuid}")
         client.config_set("min-replicas-to-write", 1)
         assert "replicas" in check(74)
