@@ -172,7 +172,8 @@ def _terminate(stream: Any, terminator: str) -> None:
     stream.flush()  # The buffer may hold the rest of the line.
     # Get a path with which to read the file, because the stream is open only for writing.
     path = linux.descriptor_link(stream.fileno())
-    if not (terminator and _size(path)):
+    # Do not read a locked file, because closing it would release this process's POSIX locks.
+    if not (terminator and _size(path)) or linux.is_locked(stream.fileno(), 0, 0):
         return
     end = terminator[-1].encode(stream.encoding).removeprefix("".encode(stream.encoding))
     try:

@@ -7,11 +7,13 @@ An output's *backlog* is the list of its writes that have failed or are waiting 
 
 import contextlib
 import copy
+import functools
 import hashlib
 import io
 import logging
 import logging.handlers
 import os
+import sys
 import threading
 import types
 from collections import deque
@@ -19,9 +21,9 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Literal
 
 from mpqueue._util import compressed
-from mpqueue.logging import files
+from mpqueue.logging import files, handler_files
 from mpqueue.logging.record import is_feedback
-from mpqueue.logging.unsynced import UnsyncedFiles
+from mpqueue.logging.unsynced import AUDIT_EVENTS, UnsyncedFiles
 
 if TYPE_CHECKING:
     from mpqueue.logging.watch import Watch
@@ -158,6 +160,7 @@ class Output:
         self._filters_first = getattr(handle, "__func__", None) is logging.Handler.handle
         self._is_file = isinstance(handler, logging.FileHandler)
         self._is_logger = isinstance(handler, logging.Logger)
+        self._is_custom = not self._is_logger and handler_files.is_custom(handler)
         # If a FileHandler's file is deleted, _write() reopens its path. That is impossible for a
         # handler that has only a stream, and may not help if the path is a symbolic link such as
         # /dev/stdout, which can still lead to the deleted file. For those handlers, _write() checks
@@ -275,6 +278,8 @@ class Output:
     def _write(self, record: Any) -> None:
         handler = self.handler
         self._require_destination()
+        if self._is_custom and self.watch.is_durable:
+            watch_opened_files()
         if self._is_file and files.is_deleted(handler):
             files.reopen(handler)
         if self._may_have_fragment:
@@ -322,7 +327,7 @@ class Output:
     def _note_files(self) -> None:
         """Have the listener sync the handler's files, if it has any, before the next ack."""
         if self.watch.is_durable:
-            self.watch.unsynced.add_handler(self.handler)
+            self.watch.unsynced.add_handler(self.handler, self._is_custom)
 
 
 def current() -> Output | None:
@@ -334,6 +339,23 @@ def unsynced_files() -> UnsyncedFiles | None:
     """Return the files to sync if a listener that syncs is calling a handler in this thread."""
     watch = listeners.get(threading.get_ident())
     return watch.unsynced if watch and watch.output and watch.is_durable else None
+
+
+@functools.cache
+def watch_opened_files() -> None:
+    """Install an audit hook that reports the file operations of handlers to their listeners.
+
+    A hook cannot be removed, and it slows down functions such as id() in the whole process. It is
+    therefore installed only once a listener calls a custom handler or rotator.
+    """
+    # The hook also runs while the interpreter exits, when module globals can be None.
+    events, running, thread_id = AUDIT_EVENTS, listeners, threading.get_ident
+
+    def audit(event: str, args: tuple[Any, ...]) -> None:
+        if event in events and thread_id() in running and (unsynced := unsynced_files()):
+            unsynced.audit(event, args)
+
+    sys.addaudithook(audit)
 
 
 def current_record(uuid: str) -> logging.LogRecord | None:

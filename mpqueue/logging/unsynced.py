@@ -3,22 +3,22 @@
 A handler's flush() only passes the records to the kernel. Without a sync, a power cut could keep
 the acks and lose the records.
 
-A file is found in one of two ways. Either the handler has it in an attribute, or the handler opens
-or renames it, which Python reports as an audit event (see `sys.addaudithook`).
+A standard handler writes only its `stream`. The other files of a custom handler are found in its
+attributes (see `handler_files`), or through Python's audit events when the handler opens them.
 """
 
 import errno
 import os
 import stat
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import Any
 
 from mpqueue._sinks.files import line_files
 from mpqueue._util import descriptors, linux
+from mpqueue.logging import handler_files
 
-AUDIT_EVENTS = frozenset({"open", "os.mkdir", "os.remove", "os.rename", "os.truncate"})
-_NAMED_MAX = 1024
+AUDIT_EVENTS = frozenset({"open", "os.link", "os.mkdir", "os.remove", "os.rename", "os.truncate"})
+_REMEMBERED_MAX = 4096
 _HELD_MAX = 32  # The most descriptors to hold, because the application needs the others.
 
 
@@ -31,77 +31,83 @@ class UnsyncedFiles:
         # the file even after a rotation. Unlike closing a duplicate descriptor, closing it does not
         # release the application's locks on the file.
         self._held: list[tuple[Any, int]] = []
-        self._paths: set[str] = set()  # The paths that handlers have opened, created or renamed to.
+        self._searched: set[int] = set()  # The id() of each custom handler that has been searched.
+        self._found: dict[str, Any] = {}  # The file objects of those handlers, by their paths.
+        # Each path that a handler has opened or created, and whether it may contain acked records.
+        self._paths: dict[str, bool] = {}
         # The stream that each path had when its name was last synced. An inode number would not
         # reveal a rotation, because the new file can reuse the number of a deleted one.
         self._named: dict[str, object] = {}
+        self._versions: dict[str, object] = {}  # The state of each found file at its last sync.
         self._error: OSError | None = None  # The error that the next sync() must raise.
-        self._is_rotating = False
         self.pending = False  # Whether sync() has a file to sync.
 
-    def add_handler(self, handler: Any) -> None:
+    def add_handler(self, handler: Any, is_custom: bool) -> None:
         """Record that `handler` has written a record."""
         if (stream := getattr(handler, "stream", None)) is not None:
             self.add_stream(stream)
-        elif isinstance(path := getattr(handler, "baseFilename", None), str):
-            self.add_path(path)
-        if not type(handler).__module__.startswith("logging"):
-            # The handler may have a file of its own, or a console, as rich.logging.RichHandler has.
-            console_file = getattr(getattr(handler, "console", None), "file", None)
-            for each in filter(_has_fileno, (console_file, *_attributes(handler))):
-                self.add_stream(each)
+        if is_custom and id(handler) not in self._searched:
+            self._searched.add(id(handler))
+            for file in handler_files.files_of(handler):
+                if (descriptor := _regular_descriptor(file)) is not None and file.writable():
+                    self._found[linux.descriptor_path(descriptor)], self.pending = file, True
 
     def add_stream(self, stream: Any) -> None:
         """Record that a handler has written to `stream`, which can be any object."""
         if id(stream) in self._streams:
             return
-        if len(self._held) >= _HELD_MAX:
-            try:
-                self._sync_streams()
-            except OSError as error:
-                self._error = error
-        try:
-            is_file = stat.S_ISREG(os.fstat(descriptor := stream.fileno()).st_mode)
-        except Exception:  # The stream need not have a descriptor.
-            is_file = False
-        if is_file:
+        if (descriptor := _regular_descriptor(stream)) is not None:
+            if len(self._held) >= _HELD_MAX:
+                try:
+                    self._sync_streams()
+                except OSError as error:
+                    self._error = error
             self._held.append((stream, os.open(linux.descriptor_link(descriptor), os.O_PATH)))
             self.pending = True
         self._streams[id(stream)] = stream
-        if type(stream).__module__ != "_io":  # The object may copy its input to several files.
-            for value in _attributes(stream):
-                for each in filter(_has_fileno, value if type(value) in (list, tuple) else [value]):
-                    self.add_stream(each)
 
     def add_path(self, path: Any) -> None:
-        """Record that a handler writes or creates `path`, which need not exist yet."""
-        if isinstance(path, str | bytes | os.PathLike):  # An audit event can have a descriptor.
-            path = os.path.abspath(os.fsdecode(path))
-            if path not in self._paths and (os.path.isfile(path) or not os.path.exists(path)):
-                self._paths.add(path)
-                self.pending = True
+        """Record that a handler is about to write or create `path`."""
+        if (path := _absolute(path)) and (os.path.isfile(path) or not os.path.exists(path)):
+            self._paths[path], self.pending = self._has_acked(path), True
 
     def audit(self, event: str, args: tuple[Any, ...]) -> None:
         """Process one of AUDIT_EVENTS, which precedes a handler's file operation.
 
-        During a rollover, the operation may destroy a synced file that the handler has just copied
-        or compressed. Sync the copy first. If that fails, raise OSError to prevent the operation.
+        Raises:
+            OSError: A sync that must precede the operation has failed.
         """
-        is_write = event == "open" and args[2] & os.O_ACCMODE != os.O_RDONLY
-        destroys = event in ("os.remove", "os.truncate") or (is_write and args[2] & os.O_TRUNC)
-        if self._is_rotating and (destroys or (event == "os.rename" and args[0] in self._paths)):
-            _sync_paths(self._paths)
-        if is_write or event in ("os.mkdir", "os.rename"):
-            self.add_path(args[event == "os.rename"])
+        if event == "open" and args[2] & os.O_ACCMODE == os.O_RDONLY:
+            return
+        if not (path := _absolute(args[0])):
+            return
+        if event in ("os.rename", "os.link"):
+            self._follow(path, _absolute(args[1]))
+            return
+        if event in ("os.remove", "os.truncate") or (event == "open" and args[2] & os.O_TRUNC):
+            self._before_destroying(path)
+        if event != "os.remove":
+            self.add_path(path)
 
-    @contextmanager
-    def rotating(self) -> Iterator[None]:
-        """Treat the block as a handler's rollover."""
-        outer, self._is_rotating = self._is_rotating, True
-        try:
-            yield
-        finally:
-            self._is_rotating = outer
+    def _has_acked(self, path: str) -> bool:
+        """Return whether the file at `path` may contain data from before the last sync()."""
+        with suppress(OSError):
+            return self._paths.get(path, True) and os.stat(path).st_size > 0
+        return False
+
+    def _before_destroying(self, path: str) -> None:
+        """Sync the new files, because one may be a copy of the acked records in `path`."""
+        if self._has_acked(path):
+            _sync_paths(self._paths.keys() - {path})
+            self._paths[path] = False
+
+    def _follow(self, source: str, dest: str) -> None:
+        """Record that the file or directory `source` is about to get the name `dest`."""
+        if dest:
+            self._before_destroying(dest)
+            inner = [each for each in self._paths if each.startswith(source + os.sep)]
+            self._paths |= {dest + each.removeprefix(source): self._paths[each] for each in inner}
+            self._paths[dest], self.pending = self._has_acked(source), True
 
     def sync(self) -> None:
         """Make the files and their names durable, and forget them. Raise OSError on failure."""
@@ -109,33 +115,54 @@ class UnsyncedFiles:
             if self._error:
                 raise self._error
             if self.pending:
-                _sync_paths(self._paths)
+                # Sync an open file only through its own descriptor. Closing another descriptor
+                # would release the application's POSIX locks on the file.
+                streams = {linux.descriptor_path(file) for _, file in self._held}
+                found = {path for path, file in self._found.items() if _is_open_at(file, path)}
+                _sync_paths(self._paths.keys() - streams - found | self._found.keys() - found)
+                for path in found:
+                    self._sync_found(path, self._found[path])
                 self._sync_streams()
         finally:
             self.close()
 
+    def _sync_found(self, path: str, file: Any) -> None:
+        """Sync a file that was found in a handler's attributes, unless it is unchanged."""
+        with suppress(ValueError):  # Another thread may close the file.
+            file.flush()
+            status = os.fstat(file.fileno())
+            version = status.st_ino, status.st_size, status.st_mtime_ns
+            is_stream = id(file) in self._streams
+            if not is_stream and self._versions.get(path) != version:
+                _sync_descriptor(file.fileno(), path)
+                self._sync_name(file, path)
+                _remember(self._versions, path, version)
+
     def _sync_streams(self) -> None:
         try:
             for stream, file in reversed(self._held):
-                self._sync_name(stream, file)
-                if not _sync_through(_fileno(stream), linux.descriptor_link(file)):
-                    _sync_files({linux.descriptor_link(file)})
+                link, path = linux.descriptor_link(file), linux.descriptor_path(file)
+                if os.fstat(file).st_nlink:
+                    self._sync_name(stream, path)
+                if _is_open_at(stream, link):
+                    _sync_descriptor(stream.fileno(), path)
+                else:
+                    descriptors.try_sync(link)
         finally:
             self._forget_streams()
 
-    def _sync_name(self, stream: object, file: int) -> None:
+    def _sync_name(self, stream: object, path: str) -> None:
         """If the stream is new, sync its file's directory and the newest rotated files."""
-        path = linux.descriptor_path(file)
-        if self._named.get(path) is stream or not os.fstat(file).st_nlink:
+        if self._named.get(path) is stream:
             return
         # Another process, such as gzip, may have replaced a synced file with a compressed copy.
         # Sync the copy first, because any other sync can make the deletion of the original durable.
+        rotated: list[str] = []
         with suppress(FileNotFoundError, PermissionError):
-            _sync_files(set(line_files.names_of(path)[1 : 2 + len(self._held)]))
-        descriptors.try_sync(os.path.dirname(path))
-        if len(self._named) >= _NAMED_MAX:
-            self._named.clear()
-        self._named[path] = stream
+            rotated = line_files.names_of(path)[1 : 2 + len(self._held)]
+        for each in *rotated, os.path.dirname(path):
+            descriptors.try_sync(each)
+        _remember(self._named, path, stream)
 
     def _forget_streams(self) -> None:
         self._streams = {}
@@ -144,62 +171,51 @@ class UnsyncedFiles:
 
     def close(self) -> None:
         """Forget the files without syncing them."""
-        self._paths, self._error, self.pending = set(), None, False
+        self._searched, self._found, self._paths = set(), {}, {}
+        self._error, self.pending = None, False
         self._forget_streams()
 
 
-def _attributes(owner: object) -> list[Any]:
-    return list(getattr(owner, "__dict__", {}).values())
+def _remember(table: dict[str, object], path: str, value: object) -> None:
+    if len(table) >= _REMEMBERED_MAX:
+        table.clear()
+    table[path] = value
 
 
-def _has_fileno(value: object) -> bool:
-    return hasattr(type(value), "fileno")
+def _absolute(path: Any) -> str:
+    """Return an absolute path, or "" if `path` is a descriptor or cannot be resolved."""
+    with suppress(TypeError, OSError):
+        return os.path.abspath(os.fsdecode(path))
+    return ""
 
 
-def _fileno(stream: Any) -> int:
+def _regular_descriptor(stream: Any) -> int | None:
+    """Return the descriptor of `stream`, or None unless it is open on a regular file."""
     try:
-        return int(stream.fileno())
+        descriptor = stream.fileno()
+        is_regular = type(descriptor) is int and stat.S_ISREG(os.fstat(descriptor).st_mode)
+    except Exception:  # The stream can be any object, and need not have a descriptor.
+        return None
+    return descriptor if is_regular else None
+
+
+def _is_open_at(stream: Any, path: str) -> bool:
+    try:
+        return os.path.samestat(os.fstat(stream.fileno()), os.stat(path))
     except Exception:  # The handler has closed the stream.
-        return -1
+        return False
 
 
 def _sync_paths(paths: set[str]) -> None:
     """Sync the regular files among `paths`, and then the directories that contain `paths`."""
-    _sync_files(paths)
-    for directory in filter(os.path.isdir, set(map(os.path.dirname, paths))):
-        descriptors.try_sync(directory)
+    directories = set(map(os.path.dirname, paths))
+    for each in *filter(os.path.isfile, paths), *filter(os.path.isdir, directories):
+        descriptors.try_sync(each)
 
 
-def _sync_files(paths: set[str]) -> None:
-    """Sync the regular files among `paths`.
-
-    Use an existing descriptor if there is one, because closing a new descriptor would release the
-    application's POSIX locks on the file.
-    """
-    if not (files := list(filter(os.path.isfile, paths))):
-        return
-    opened: dict[int, list[int]] = {}
-    for descriptor in linux.open_descriptors():
-        with suppress(OSError):
-            opened.setdefault(os.fstat(descriptor).st_ino, []).append(descriptor)
-    for path in files:
-        with suppress(FileNotFoundError):
-            if not any(_sync_through(each, path) for each in opened.get(os.stat(path).st_ino, ())):
-                descriptors.try_sync(path)
-
-
-def _sync_through(descriptor: int, path: str) -> bool:
-    """Sync `path` through `descriptor`. Return False if that descriptor is not open on the file."""
-
-    def is_same() -> bool:
-        return os.path.samestat(os.fstat(descriptor), os.stat(path))
-
+def _sync_descriptor(descriptor: int, path: str) -> None:
     try:
-        if not is_same():
-            return False
         os.fdatasync(descriptor)
-        return is_same()  # Another thread may have closed the descriptor and reused its number.
     except OSError as error:
-        if error.errno not in (errno.EBADF, errno.EINVAL):
-            raise OSError(error.errno, error.strerror, os.path.realpath(path)) from error
-        return error.errno == errno.EINVAL  # EINVAL means that the file cannot be synced.
+        if error.errno != errno.EINVAL:  # EINVAL means that the file cannot be synced.
+            raise OSError(error.errno, error.strerror, path) from error

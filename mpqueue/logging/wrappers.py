@@ -28,8 +28,8 @@ from mpqueue.logging.output import (
     current,
     listeners,
     unsynced_files,
+    watch_opened_files,
 )
-from mpqueue.logging.unsynced import AUDIT_EVENTS
 
 WRITING_METHODS = ("handle", "emit", "flush")
 
@@ -187,7 +187,7 @@ def install_hooks() -> None:
     """Patch `logging` to detect when a handler is created, is copied or calls `handleError()`.
 
     `handleError()` is patched in the base class, because a wrapper on the instance would miss a
-    call of `super().handleError()`. An audit hook also detects the files that handlers open.
+    call of `super().handleError()`.
     """
     module: Any = logging
     module._addHandlerRef = functools.partial(_adopt, module._addHandlerRef)
@@ -199,12 +199,6 @@ def install_hooks() -> None:
         _handle_error(self, "handleError", functools.partial(standard, self), record)
 
     module.Handler.handleError = handle_error
-
-    def audit(event: str, args: tuple[Any, ...]) -> None:
-        if event in AUDIT_EVENTS and (unsynced := unsynced_files()):
-            unsynced.audit(event, args)
-
-    sys.addaudithook(audit)
 
 
 def loggers() -> list[Any]:
@@ -355,14 +349,15 @@ def _roll_over(handler: Any, name: str, method: Any, *args: Any, **kwargs: Any) 
     call = functools.partial(method, *args, **kwargs)
     # A subclass may roll over before FileHandler.__init__() has set `baseFilename`.
     has_file = hasattr(handler, "baseFilename")
-    with unsynced.rotating() if (unsynced := unsynced_files()) else contextlib.nullcontext():
-        return files.roll_over(handler, call) if current() and has_file else call()
+    return files.roll_over(handler, call) if current() and has_file else call()
 
 
 def _rotate(handler: Any, name: str, method: Any, *args: Any, **kwargs: Any) -> Any:
     standard = len(args) == 2 and not kwargs  # A subclass may define an unrelated rotate().
     if standard and (unsynced := unsynced_files()):
         unsynced.add_path(args[1])  # A child process may write it, without an audit event.
+        if getattr(handler, "rotator", None):
+            watch_opened_files()
     return files.rotate(method, *args) if standard and current() else method(*args, **kwargs)
 
 

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.extended
 
 ITEMS = 60
 LISTENER = """
-import gzip, io, logging.handlers, os, subprocess, sys, mpqueue.logging
+import gzip, io, logging.handlers, os, subprocess, sys, time, mpqueue.logging
 
 def compress(source, dest):
     with open(source, "rb") as plain, gzip.open(dest, "wb", compresslevel=0) as packed:
@@ -54,6 +54,18 @@ def append(handler, record):
     with open("out", "a") as file:
         file.write(record.getMessage())
 
+def per_tenant(handler, record):
+    if not handler.file:
+        handler.file["tenant"] = open("out", "a")
+    handler.file["tenant"].write(record.getMessage())
+    time.sleep(0.002)  # Spread the records over several batches.
+
+def bundle(handler, record):
+    os.mkdir("new")
+    with open("new/record", "w") as file:
+        file.write(record.getMessage())
+    os.rename("new", "out" + record.getMessage())
+
 class Tee(io.TextIOBase):
     def __init__(self, *files):
         self.files = files
@@ -76,6 +88,8 @@ HANDLERS = {
     "closing": "Closing('out')",
     "reopening": "Custom(append)",
     "attribute": "Custom(lambda h, r: h.file.write(r.getMessage().encode()), open('out', 'wb', 0))",
+    "dictionary": "Custom(per_tenant, {})",
+    "renamed-directory": "Custom(bundle)",
     "router": "Custom(lambda h, r: inner.emit(r))",
     "tee": "logging.StreamHandler(Tee(inner.stream))",
 }
@@ -112,7 +126,7 @@ def run(command: str, q: mpqueue.Queue, disk: Path) -> None:
 
 def surviving(disk: Path) -> set[int]:
     cut_power(disk)
-    text = b"".join(file.read_bytes() for file in disk.glob("out*"))
+    text = b"".join(file.read_bytes() for file in disk.rglob("*") if file.is_file())
     return set(map(int, re.findall(rb"<(\d+)>", text)))
 
 

@@ -84,6 +84,7 @@ def test_a_sync_keeps_the_posix_lock_of_the_application(
 ) -> None:
     _log(q := open_queue(), 3)
     with closing(logging.FileHandler(log := tmp_path / "log")) as handler, open(log) as other:
+        print("an earlier line", file=handler.stream, flush=True)
         fcntl.lockf(handler.stream, fcntl.LOCK_EX)
         with QueueListener(q, handler):
             pass
