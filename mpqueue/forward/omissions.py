@@ -63,8 +63,6 @@ class OmissionList:
         # queue has used. Each value is the queue's epoch at the forwarder's last write to the
         # server.
         self.diverged: dict[Range, int] = {}
-        # The ranges that would be in `diverged` if the server had not shown that it has the items.
-        self.verified: dict[Range, int] = {}
         # The part of `ranges` that the sink certainly lacks. It excludes any old ranges that were
         # merged to save space, because a merged range can include items that the sink has.
         self._exact: set[Range] = set()
@@ -105,7 +103,7 @@ class OmissionList:
 
     def clear(self) -> None:
         """Forget the ranges of omitted items that `load()` has collected, before a new probe."""
-        self.ranges, self.diverged, self.verified, self._exact = set(), {}, {}, set()
+        self.ranges, self.diverged, self._exact = set(), {}, set()
 
     def load(self, saved: Omissions | None, share: Range, last: Position) -> None:
         """Remember `saved`, the list of omitted items that was read from a newly opened sink.
@@ -128,9 +126,9 @@ class OmissionList:
             self._exact.update(Omissions(0, exact).between(after, until))
         self._written = max(self.saved.epoch, offset_of(last)[0])
         after, until = self._file.reboots.unproven(self._written, after, until)
-        if self.records_reboots and after < until and not self._sink._found_every_record:
-            found = self.verified if self._has_all(after, until) else self.diverged
-            found[after, until] = self._written
+        in_doubt = self.records_reboots and after < until and not self._sink._found_every_record
+        if in_doubt and not self._has_all(after, until):
+            self.diverged[after, until] = self._written
 
     def _has_all(self, after: Position, until: Position) -> bool:
         """Return whether the sink can read back each record that the ledger lists in a range."""

@@ -150,7 +150,7 @@ class Reconciler:
         """
         file, state, epoch = self._file, found.state, self._queue._counter_stats().epoch
         reboots = file.reboots
-        for (_, until), written in (self._omissions.diverged | self._omissions.verified).items():
+        for (_, until), written in self._omissions.diverged.items():
             # The server may lack the items in this range, which end at `until`. Storing the queue's
             # epoch in the server ends that doubt only for the queue's current name and UUID. If the
             # range was sent under a former name or UUID, record in the state file instead that the

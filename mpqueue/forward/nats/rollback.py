@@ -8,15 +8,13 @@ second of two restores can raise it instead, so that the lost messages appear to
 3. A backup from message 310 is restored, which discards those messages.
 
 The sink therefore remembers 310 as the stream's *peak*. Until the confirmed message has passed the
-peak, a stream that only this queue writes must not grow by more than the sink may have sent. A
-shared stream is checked in other ways (see `nats.marker` and `Evidence.may_be_rebuilt`).
+peak, a stream that only this queue writes must end with the confirmed message. If the peak was not
+saved, it is assumed to lie just after that message. A shared stream is checked in other ways (see
+`nats.marker` and `Evidence.may_be_rebuilt`).
 """
 
 from mpqueue._model.forwarding.ledger import NO_EVIDENCE
-from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT
 from mpqueue.forward.nats.receipt import Receipt
-
-BATCH_MAX = GAP_SEARCH_LIMIT // 2  # The most records in one write.
 
 
 def next_peak(peak: int, receipt: int, last_seq: int) -> int:
@@ -27,10 +25,11 @@ def next_peak(peak: int, receipt: int, last_seq: int) -> int:
     return max(peak, confirmed) if last_seq < confirmed else peak
 
 
-def was_undone(peak: int, confirmed: int, last_seq: int, unconfirmed: int) -> bool:
+def was_undone(peak: int, confirmed: int, last_seq: int) -> bool:
     """Return whether the stream may have returned to a state from before a rollback.
 
-    `confirmed` is the stream sequence number of the last confirmed message, and `unconfirmed` is
-    an upper bound on the number of items that were sent after that message.
+    `confirmed` is the stream sequence number of the last confirmed message, which is gone. An
+    interrupted write can also make the result true, because its messages cannot be told apart from
+    restored ones once readers have removed them.
     """
-    return 0 < confirmed < peak and last_seq - confirmed > min(max(0, unconfirmed), BATCH_MAX)
+    return 0 < confirmed < min(peak, last_seq)

@@ -27,7 +27,7 @@ from nats.js import errors as js_errors
 from mpqueue._model.forwarding.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats import consumers, evidence, losses, marker, retention, rollback
-from mpqueue.forward.nats.chain import end_of_chain
+from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, end_of_chain
 from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.create import await_leader, create_stream, describe_missing, has_stream
 from mpqueue.forward.nats.deliveries import DeliveryCheck, Stream
@@ -122,7 +122,7 @@ class NatsSubject(BaseSink):
         # Load this subject's baseline (its counters at the last check). For other subjects, such as
         # a former name's, prefer the baselines in memory, which can be newer than saved ones.
         loaded = consumers.load_baselines(source.notes)
-        own = loaded.get(self._subject, Baseline())
+        own = loaded.get(self._subject, Baseline(peak=saved.seq and saved.seq + 1))
         self._saved_findings = own.findings
         self._baselines = loaded | self._baselines | {self._subject: own.caught_up(source)}
         self._background.start()
@@ -148,7 +148,7 @@ class NatsSubject(BaseSink):
 
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
-        work = self._publish(batch[: rollback.BATCH_MAX])
+        work = self._publish(batch[: GAP_SEARCH_LIMIT // 2])
         return self._run(unless_server_gone(self._client, work, self._describe))
 
     def close(self) -> None:
@@ -740,8 +740,8 @@ class NatsSubject(BaseSink):
         if older and not self._readers_remove and not self._offset_read:
             return False
         state, peak = await self._read_state(), self._baselines[self._subject].peak
-        undone = rollback.was_undone(peak, seq, state.last_seq, self._source.sent_until - end[1])
-        if undone and self._settings["subjects"] == [self._subject]:
+        is_dedicated = self._settings["subjects"] == [self._subject]
+        if is_dedicated and rollback.was_undone(peak, seq, state.last_seq):
             return False
         return bool(seq <= state.last_seq and state.messages < state.last_seq)
 

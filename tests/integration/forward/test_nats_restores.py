@@ -392,6 +392,7 @@ def test_a_newer_backup_of_a_dedicated_stream_does_not_hide_a_loss(
     with mock.patch.object(history, "missing_records", return_value=()):  # They have expired.
         forward_once(nats.url, code=5)
     q.put(b"new")
+    q.put_many([b"delayed"] * 20, delay=3600)  # Unsent items must not explain the stream's growth.
     forwarder = Forwarder(q, open_sink(nats.url, on_warning=print), on_warning=print)
     forwarder.run(once=True, heartbeat=restore_newer if is_running else list)
     restore_newer()
