@@ -8,9 +8,8 @@ second of two restores can raise it instead, so that the lost messages appear to
 3. A backup from message 310 is restored, which discards those messages.
 
 The sink therefore remembers 310 as the stream's *peak*. Until the confirmed message has passed the
-peak, a stream that only this queue writes must end with the confirmed message. If the peak was not
-saved, it is assumed to lie just after that message. A shared stream is checked in other ways (see
-`nats.marker` and `Evidence.may_be_rebuilt`).
+peak, a stream that only this queue writes must end with that message. A shared stream is checked in
+other ways (see `nats.marker` and `Evidence.may_be_rebuilt`).
 """
 
 from mpqueue._model.forwarding.ledger import NO_EVIDENCE
@@ -19,7 +18,7 @@ from mpqueue.forward.nats.receipt import Receipt
 
 def next_peak(peak: int, receipt: int, last_seq: int) -> int:
     """Return the peak after a check that found the stream to end at the message `last_seq`."""
-    if receipt in (0, NO_EVIDENCE):
+    if receipt == NO_EVIDENCE:  # The peak belongs to another stream.
         return 0
     confirmed = Receipt.unpack(receipt).seq
     return max(peak, confirmed) if last_seq < confirmed else peak

@@ -122,7 +122,7 @@ class NatsSubject(BaseSink):
         # Load this subject's baseline (its counters at the last check). For other subjects, such as
         # a former name's, prefer the baselines in memory, which can be newer than saved ones.
         loaded = consumers.load_baselines(source.notes)
-        own = loaded.get(self._subject, Baseline(peak=saved.seq and saved.seq + 1))
+        own = loaded.get(self._subject, Baseline())
         self._saved_findings = own.findings
         self._baselines = loaded | self._baselines | {self._subject: own.caught_up(source)}
         self._background.start()

@@ -395,6 +395,9 @@ def test_a_newer_backup_of_a_dedicated_stream_does_not_hide_a_loss(
     q.put_many([b"delayed"] * 20, delay=3600)  # Unsent items must not explain the stream's growth.
     forwarder = Forwarder(q, open_sink(nats.url, on_warning=print), on_warning=print)
     forwarder.run(once=True, heartbeat=restore_newer if is_running else list)
+    if not is_running:  # A detour to another sink must not erase the evidence.
+        forward_once(f"file:{q.path}.out", "--acked=skip")
+        forward_once(nats.url)
     restore_newer()
     forward_once(nats.url)
     assert [each.body for each in nats.stored(q.uuid)] == [b"new", b"last"]

@@ -15,7 +15,7 @@ from rich.console import Console
 from rich.logging import RichHandler
 
 import mpqueue
-from conftest import OpenQueue
+from conftest import OpenQueue, RunPython
 from mpqueue._util import linux
 from mpqueue.logging import QueueHandler, QueueListener, listener
 
@@ -109,6 +109,25 @@ def test_a_batch_with_many_files_needs_few_descriptors(
             pass
     assert (len(q), counts[-1] - counts[0] <= 32) == (0, True)
     assert synced >= {each.stat().st_ino for each in paths}
+
+
+def test_only_a_custom_handler_needs_the_audit_hook(run_python: RunPython, tmp_path: Path) -> None:
+    script = f"""
+import logging.handlers, sys, mpqueue, mpqueue.logging
+hooks = []
+sys.addaudithook = hooks.append
+class Custom(logging.FileHandler): pass
+with mpqueue.Queue({str(tmp_path / "q")!r}) as q:
+    for kind in logging.handlers.RotatingFileHandler, Custom:
+        mpqueue.logging.QueueHandler(q).handle(logging.makeLogRecord({{"levelno": 20}}))
+        with mpqueue.logging.QueueListener(q, handler := kind({str(tmp_path / "log")!r})):
+            pass
+        handler.close()
+        assert len(hooks) == (kind is Custom)
+vars(mpqueue.logging.output).update(AUDIT_EVENTS=None, listeners=None, threading=None)
+hooks[0]("open", ("file", "w", 1))  # The hook must work while the interpreter exits.
+"""
+    run_python(script)
 
 
 def test_files_are_synced_while_another_handler_fails(
