@@ -12,23 +12,28 @@ peak, a stream that only this queue writes must end with that message. A shared 
 other ways (see `nats.marker` and `Evidence.may_be_rebuilt`).
 """
 
-from mpqueue._model.forwarding.ledger import NO_EVIDENCE
+from collections.abc import Sequence
+
 from mpqueue.forward.nats.receipt import Receipt
 
+type Peak = Sequence[int]  # The hash of a stream's creation time, and a sequence number.
 
-def next_peak(peak: int, receipt: int, last_seq: int) -> int:
+
+def next_peak(peak: Peak, saved: Receipt, last_seq: int) -> Peak:
     """Return the peak after a check that found the stream to end at the message `last_seq`."""
-    if receipt == NO_EVIDENCE:  # The peak belongs to another stream.
-        return 0
-    confirmed = Receipt.unpack(receipt).seq
-    return max(peak, confirmed) if last_seq < confirmed else peak
+    is_higher = saved.seq > max(last_seq, _seq_for(peak, saved))
+    return (saved.created, saved.seq) if is_higher else peak
 
 
-def was_undone(peak: int, confirmed: int, last_seq: int) -> bool:
+def was_undone(peak: Peak, saved: Receipt, last_seq: int) -> bool:
     """Return whether the stream may have returned to a state from before a rollback.
 
-    `confirmed` is the stream sequence number of the last confirmed message, which is gone. An
-    interrupted write can also make the result true, because its messages cannot be told apart from
-    restored ones once readers have removed them.
+    `saved` describes the last confirmed message, which is gone. An interrupted write can also make
+    the result true, because its messages cannot be told apart from restored ones once readers have
+    removed them.
     """
-    return 0 < confirmed < min(peak, last_seq)
+    return 0 < saved.seq < min(_seq_for(peak, saved), last_seq)
+
+
+def _seq_for(peak: Peak, saved: Receipt) -> int:
+    return peak[1] if peak[0] == saved.created else 0

@@ -525,7 +525,7 @@ class NatsSubject(BaseSink):
             seen.forbidden = retention.forbids_removal(self._settings, self._running.version)
         baseline = await self._examine_consumers(saved, seen, changed)
         first, last = self._state.first_seq, self._state.last_seq
-        peak = rollback.next_peak(before.peak, self.receipt, last)
+        peak = rollback.next_peak(before.peak, saved, last)
         return baseline._replace(first_seq=first, lost=lost, limits=self._limits, peak=peak)
 
     async def _examine_consumers(self, saved: Receipt, seen: Evidence, changed: bool) -> Baseline:
@@ -741,7 +741,7 @@ class NatsSubject(BaseSink):
             return False
         state, peak = await self._read_state(), self._baselines[self._subject].peak
         is_dedicated = self._settings["subjects"] == [self._subject]
-        if is_dedicated and rollback.was_undone(peak, seq, state.last_seq):
+        if is_dedicated and rollback.was_undone(peak, saved, state.last_seq):
             return False
         return bool(seq <= state.last_seq and state.messages < state.last_seq)
 

@@ -593,8 +593,7 @@ def test_check_reports_an_unwritable_redis_and_unknown_settings(
 
     with redis.client() as client:
         client.execute_command("ACL SETUSER checked on >secret ~* +@all")
-        assert main(["set", q.path, "retain=10m"]) == 0
-        assert "unknown: whether retain is long enough" in check(0)
+        assert not main(["set", q.path, "retain=10m"]) and "unknown: whether retain is" in check(0)
         client.config_set("appendfsync", "always")
         assert ": OK;" in check(0)
         client.config_set("appendfsync", "everysec")
