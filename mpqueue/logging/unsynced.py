@@ -10,6 +10,7 @@ attributes (see `handler_files`), or through Python's audit events when the hand
 import errno
 import os
 import stat
+import time
 from contextlib import suppress
 from typing import Any
 
@@ -20,6 +21,10 @@ from mpqueue.logging import handler_files
 AUDIT_EVENTS = frozenset({"open", "os.link", "os.mkdir", "os.remove", "os.rename", "os.truncate"})
 _REMEMBERED_MAX = 4096
 _HELD_MAX = 32  # The most descriptors to hold, because the application needs the others.
+_SEARCH_S = 0.05  # How long to assume that a handler without files still has none.
+
+# The descriptors that cannot be closed yet, by device and inode. See _sync_path().
+_locked: dict[tuple[int, int], descriptors.Descriptor] = {}
 
 
 class UnsyncedFiles:
@@ -32,6 +37,8 @@ class UnsyncedFiles:
         # release the application's locks on the file.
         self._held: list[tuple[Any, int]] = []
         self._searched: set[int] = set()  # The id() of each custom handler that has been searched.
+        self._search_at = 0.0  # When `_searched` expires, unless a sync clears it earlier.
+        self._buffered: list[Any] = []  # The found files that are attributes of a handler itself.
         self._found: dict[str, Any] = {}  # The file objects of those handlers, by their paths.
         # Each path that a handler has opened or created, and whether it may contain acked records.
         self._paths: dict[str, bool] = {}
@@ -51,6 +58,8 @@ class UnsyncedFiles:
             for file in handler_files.files_of(handler):
                 if (descriptor := _regular_descriptor(file)) is not None and file.writable():
                     self._found[linux.descriptor_path(descriptor)], self.pending = file, True
+                    if handler_files.is_own(handler, file):
+                        self._buffered.append(file)
 
     def add_stream(self, stream: Any) -> None:
         """Record that a handler has written to `stream`, which can be any object."""
@@ -115,8 +124,9 @@ class UnsyncedFiles:
             if self._error:
                 raise self._error
             if self.pending:
-                # Sync an open file only through its own descriptor. Closing another descriptor
-                # would release the application's POSIX locks on the file.
+                for file in self._buffered:
+                    with suppress(ValueError):  # The handler may have closed the file.
+                        file.flush()
                 streams = {linux.descriptor_path(file) for _, file in self._held}
                 found = {path for path, file in self._found.items() if _is_open_at(file, path)}
                 _sync_paths(self._paths.keys() - streams - found | self._found.keys() - found)
@@ -129,7 +139,6 @@ class UnsyncedFiles:
     def _sync_found(self, path: str, file: Any) -> None:
         """Sync a file that was found in a handler's attributes, unless it is unchanged."""
         with suppress(ValueError):  # Another thread may close the file.
-            file.flush()
             status = os.fstat(file.fileno())
             version = status.st_ino, status.st_size, status.st_mtime_ns
             is_stream = id(file) in self._streams
@@ -147,7 +156,7 @@ class UnsyncedFiles:
                 if _is_open_at(stream, link):
                     _sync_descriptor(stream.fileno(), path)
                 else:
-                    descriptors.try_sync(link)
+                    _sync_path(link)
         finally:
             self._forget_streams()
 
@@ -160,8 +169,9 @@ class UnsyncedFiles:
         rotated: list[str] = []
         with suppress(FileNotFoundError, PermissionError):
             rotated = line_files.names_of(path)[1 : 2 + len(self._held)]
-        for each in *rotated, os.path.dirname(path):
-            descriptors.try_sync(each)
+        for each in rotated:
+            _sync_path(each)
+        descriptors.try_sync(os.path.dirname(path))
         _remember(self._named, path, stream)
 
     def _forget_streams(self) -> None:
@@ -171,7 +181,9 @@ class UnsyncedFiles:
 
     def close(self) -> None:
         """Forget the files without syncing them."""
-        self._searched, self._found, self._paths = set(), {}, {}
+        if self.pending or time.monotonic() >= self._search_at:
+            self._searched, self._search_at = set(), time.monotonic() + _SEARCH_S
+        self._found, self._buffered, self._paths = {}, [], {}
         self._error, self.pending = None, False
         self._forget_streams()
 
@@ -208,14 +220,37 @@ def _is_open_at(stream: Any, path: str) -> bool:
 
 def _sync_paths(paths: set[str]) -> None:
     """Sync the regular files among `paths`, and then the directories that contain `paths`."""
-    directories = set(map(os.path.dirname, paths))
-    for each in *filter(os.path.isfile, paths), *filter(os.path.isdir, directories):
-        descriptors.try_sync(each)
+    for path in paths:
+        _sync_path(path)
+    for directory in filter(os.path.isdir, set(map(os.path.dirname, paths))):
+        descriptors.try_sync(directory)
+
+
+def _sync_path(path: str) -> None:
+    """Sync `path` if it is a regular file that this process may read.
+
+    Closing any descriptor of a file releases the process's POSIX locks on it, and SQLite can then
+    lose transactions. If the file is locked, the descriptor is kept until a later call.
+    """
+    if not os.path.isfile(path):
+        return
+    with suppress(FileNotFoundError, PermissionError):
+        status = os.stat(path)
+        key = status.st_dev, status.st_ino
+        if (file := _locked.get(key)) is None or file.lost:
+            file = _locked[key] = descriptors.Descriptor(os.open(path, os.O_RDONLY), path)
+        try:
+            _sync_descriptor(file.fileno(), path)
+        finally:
+            # A Descriptor closes itself when its last reference is dropped.
+            for key, each in list(_locked.items()):
+                if each.lost or not linux.is_locked(each.fileno(), 0, 0):
+                    _locked.pop(key, None)
 
 
 def _sync_descriptor(descriptor: int, path: str) -> None:
     try:
         os.fdatasync(descriptor)
     except OSError as error:
-        if error.errno != errno.EINVAL:  # EINVAL means that the file cannot be synced.
+        if error.errno not in (errno.EINVAL, errno.EROFS, errno.ENOTSUP):  # It cannot be synced.
             raise OSError(error.errno, error.strerror, path) from error

@@ -32,6 +32,7 @@ UNLISTED_REMOVALS = (
     "messages is too long or contradicts its counters"
 )
 
+UNREADABLE = "the stream {} confirmed message {} but cannot read it"
 FILLS_GAP = "the stream {}; the missing items will be sent again and arrive out of order"
 
 

@@ -26,7 +26,7 @@ from nats.js import errors as js_errors
 
 from mpqueue._model.forwarding.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
-from mpqueue.forward.nats import consumers, evidence, losses, marker, retention, rollback
+from mpqueue.forward.nats import consumers, evidence, losses, marker, retention
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, end_of_chain
 from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.create import await_leader, create_stream, describe_missing, has_stream
@@ -50,6 +50,7 @@ from mpqueue.forward.nats.receipt import (
     hash_settings,
     without_survivor,
 )
+from mpqueue.forward.nats.rollback import find_sign, next_peak
 from mpqueue.forward.nats.rollout import Rollout
 from mpqueue.forward.nats.servers import Client, Servers, disconnect, leader_of, parse_url
 from mpqueue.forward.nats.timeout import unless_server_gone
@@ -93,8 +94,7 @@ class NatsSubject(BaseSink):
         self._running: Servers
         self._limits: dict[str, int] = {}
         self._stored = 0  # The number of messages in the subject when its removals were read.
-        self._rollout = Rollout(options)
-        self._removals = losses.Removals(self._describe)
+        self._rollout, self._removals = Rollout(options), losses.Removals(self._describe)
         self._baselines: dict[str, Baseline] = {}  # The counters at the last check, by subject.
         self._repair_until: Offset = NO_OFFSET  # A resend that fills a gap ends at this offset.
         self._reordered = 0  # The stream sequence number of the newest message that filled a gap.
@@ -252,8 +252,7 @@ class NatsSubject(BaseSink):
         """
         await self._topology.check()
         asked_at = monotonic()
-        raw = await self._removals.count_subjects(self._subject)
-        checked_before = bool(self._leader)
+        raw, checked_before = await self._removals.count_subjects(self._subject), bool(self._leader)
         self._created, self._leader = hash_created(raw["created"]), leader_of(raw)
         found, settings = parse_info(raw), raw["config"]
         if not retention.stores_subject(settings, self._subject):
@@ -333,8 +332,7 @@ class NatsSubject(BaseSink):
         stored = range(self._state.first_seq, self._state.last_seq + 1)
         must_exist = seq in stored and len(stored) == self._state.messages
         if 0 < seq < first or (must_exist and not readable):
-            text = f"the stream {self._stream} confirmed message {seq} but cannot read it"
-            raise self._refusal(f"{text}; {RESTART}")
+            raise self._refusal(f"{evidence.UNREADABLE.format(self._stream, seq)}; {RESTART}")
         if (totals := self._publisher.totals).is_shared and totals.in_subject < count + len(seqs):
             await self._messages.check_not_diverted(seqs)
 
@@ -472,6 +470,7 @@ class NatsSubject(BaseSink):
             message = last if last.seq == saved.seq else await self._messages.get(seq=saved.seq)
             offset = self._messages.own_offset(message)
             seen.displaced = find_displacement(saved, end, offset, self._state.last_seq)
+        seen.displaced = seen.displaced or await self._find_second_restore()
         if seen.suspect and (seen.lost or seen.displaced):
             self._offset_read = False  # Check the subject as thoroughly as on a new connection.
         found, receipt = await self._follow_chain(last, saved, seen)
@@ -524,8 +523,7 @@ class NatsSubject(BaseSink):
         if changed := changed and seen.has_sent:
             seen.forbidden = retention.forbids_removal(self._settings, self._running.version)
         baseline = await self._examine_consumers(saved, seen, changed)
-        first, last = self._state.first_seq, self._state.last_seq
-        peak = rollback.next_peak(before.peak, saved, last)
+        first, peak = self._state.first_seq, next_peak(before.peak, saved, self._state.last_seq)
         return baseline._replace(first_seq=first, lost=lost, limits=self._limits, peak=peak)
 
     async def _examine_consumers(self, saved: Receipt, seen: Evidence, changed: bool) -> Baseline:
@@ -739,11 +737,13 @@ class NatsSubject(BaseSink):
         older = last is not None and self._messages.offset(last) < self._confirmed
         if older and not self._readers_remove and not self._offset_read:
             return False
-        state, peak = await self._read_state(), self._baselines[self._subject].peak
-        is_dedicated = self._settings["subjects"] == [self._subject]
-        if is_dedicated and rollback.was_undone(peak, saved, state.last_seq):
-            return False
+        state = await self._read_state()
         return bool(seq <= state.last_seq and state.messages < state.last_seq)
+
+    async def _find_second_restore(self) -> str:
+        arguments = self._baselines[self._subject].peak, self.receipt, self._state.last_seq
+        is_dedicated = self._settings["subjects"] == [self._subject]
+        return await find_sign(*arguments, self._messages) if is_dedicated else ""
 
     async def _publish(self, batch: Sequence[Record]) -> int:
         self._writing, self._already_stored = asyncio.current_task(), 0
@@ -762,7 +762,8 @@ class NatsSubject(BaseSink):
         while len(batch) > 1 and not retention.has_capacity(self._config, self._state, batch, free):
             batch = batch[: len(batch) // 2]
         # Check before every batch, because a backup can be restored while this connection is open.
-        if self._confirmed and self.receipt and not await self._confirmed_is_intact():
+        is_lost = self._confirmed and self.receipt and not await self._confirmed_is_intact()
+        if is_lost or await self._find_second_restore():
             raise SinkChanged("the sink no longer ends with the last item it confirmed")
         self._scanning = self._publisher.inventory.must_read
         # Send the last record separately, with a header stating that all earlier ones are stored.

@@ -57,7 +57,7 @@ def append(handler, record):
 def per_tenant(handler, record):
     if not handler.file:
         handler.file["tenant"] = open("out", "a")
-    handler.file["tenant"].write(record.getMessage())
+    print(record.getMessage(), file=handler.file["tenant"], flush=True)
     time.sleep(0.002)  # Spread the records over several batches.
 
 def bundle(handler, record):
@@ -87,7 +87,7 @@ HANDLERS = {
     "child-rotator": "rotating(copy, '.copy')",
     "closing": "Closing('out')",
     "reopening": "Custom(append)",
-    "attribute": "Custom(lambda h, r: h.file.write(r.getMessage().encode()), open('out', 'wb', 0))",
+    "attribute": "Custom(lambda h, r: h.file.write(r.getMessage().encode()), open('out', 'wb'))",
     "dictionary": "Custom(per_tenant, {})",
     "renamed-directory": "Custom(bundle)",
     "router": "Custom(lambda h, r: inner.emit(r))",

@@ -321,7 +321,9 @@ def test_check_recommends_retain_if_the_sink_can_roll_back(
         url = servers.old.url if start is RedisPair else servers.url
         for retains in (False, True):
             assert main(["forward", path, url, "--check", "--create"]) == 0
-            assert (("asynchronous" if start else "everysec") in capfd.readouterr().err) != retains
+            text = capfd.readouterr().err
+            assert ("asynchronous" if start else "everysec") in text
+            assert ("retain=10m" in text) != retains
             assert main(["set", path, "retain=10m"]) == 0
 
 

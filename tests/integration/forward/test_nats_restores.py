@@ -4,6 +4,7 @@ import asyncio
 import json
 import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -12,6 +13,7 @@ import pytest
 
 import mpqueue
 from brokers import Nats
+from clusters import nats_version
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, forward_once, run_server, snapshot_before_an_ack
 from mpqueue._core.forward_state import StateFile
@@ -394,12 +396,15 @@ def test_a_newer_backup_of_a_dedicated_stream_does_not_hide_a_loss(
     q.put(b"new")
     q.put_many([b"delayed"] * 20, delay=3600)  # Unsent items must not explain the stream's growth.
     forwarder = Forwarder(q, open_sink(nats.url, on_warning=print), on_warning=print)
-    forwarder.run(once=True, heartbeat=restore_newer if is_running else list)
+    with suppress(SinkRefused):
+        forwarder.run(once=True, heartbeat=restore_newer if is_running else list)
     if not is_running:  # A detour to another sink must not erase the evidence.
         forward_once(f"file:{q.path}.out", "--acked=skip")
         forward_once(nats.url)
     restore_newer()
-    forward_once(nats.url)
+    if nats_version() < (2, 15):  # Later versions report a new stream, which needs no decision.
+        assert "a newer backup" in forward_once(nats.url, code=7)
+    forward_once(nats.url, "--acked=resend")
     assert [each.body for each in nats.stored(q.uuid)] == [b"new", b"last"]
 
 

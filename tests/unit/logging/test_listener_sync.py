@@ -16,7 +16,7 @@ from rich.logging import RichHandler
 
 import mpqueue
 from conftest import OpenQueue, RunPython
-from mpqueue._util import linux
+from mpqueue._util import descriptors, linux
 from mpqueue.logging import QueueHandler, QueueListener, listener
 
 
@@ -87,6 +87,21 @@ def test_a_sync_keeps_the_posix_lock_of_the_application(
         print("an earlier line", file=handler.stream, flush=True)
         fcntl.lockf(handler.stream, fcntl.LOCK_EX)
         with QueueListener(q, handler):
+            pass
+        assert (len(q), linux.is_locked(other.fileno(), 0)) == (0, True)
+
+
+def test_a_sync_keeps_the_lock_on_a_file_that_a_handler_has_opened(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    class Locking(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            fd = stack.enter_context(descriptors.closing(os.open(path, os.O_WRONLY)))
+            fcntl.lockf(fd, fcntl.LOCK_EX)
+
+    _log(q := open_queue(), 1)
+    with open(path := tmp_path / "database", "w") as other, ExitStack() as stack:
+        with QueueListener(q, Locking()):
             pass
         assert (len(q), linux.is_locked(other.fileno(), 0)) == (0, True)
 
