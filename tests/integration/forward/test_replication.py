@@ -82,7 +82,7 @@ def test_a_second_primary_is_found_whatever_happens_to_the_standby_session(postg
 
     def check() -> Any:
         listed.check_only_primary(own)
-        assert listed.unverified == [hosts_module.REPLICA_SETTINGS]
+        assert listed.unverified == [module.REPLICA_SETTINGS]
         return listed._kept[0][0]
 
     standby, leader = postgres.nodes
