@@ -129,10 +129,12 @@ static void close_reports_puts_that_another_handle_failed_to_flush(void)
 {
     for (uint32_t policy = MPQ_DURABILITY_NONE; policy <= MPQ_DURABILITY_INTERVAL; policy++) {
         struct mpq_queue *flushed = open_and_put();
+        /* Wait until the timer thread has exited. Otherwise it could notice the new policy and
+         * flush the puts below. */
+        expire_timer(flushed);
         const struct mpq_options options = {.durability = policy};
         CHECK(mpq_options_set(flushed, MPQ_GIVEN_DURABILITY, &options, &unbounded, nullptr) ==
               MPQ_OK);
-        CHECK(mpq_flush(flushed, &unbounded, nullptr) == MPQ_OK);
         const struct mpq_open_args args = {.path = flushed->path, .io = &table};
         struct mpq_queue *unflushed = open_queue(&args), *failed = open_queue(&args);
         put_ok(unflushed, "item", 4);
