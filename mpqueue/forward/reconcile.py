@@ -41,8 +41,7 @@ from mpqueue._model.forwarding.ledger import (
     spans_of,
 )
 from mpqueue._model.forwarding.messages import Problem, Reason, Report
-from mpqueue._model.forwarding.omissions import Reboots
-from mpqueue._model.forwarding.reconciliation import Action, Options, Outcome, Probe, Range
+from mpqueue._model.forwarding.reconciliation import Action, Options, Outcome, Probe
 from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
 from mpqueue.exceptions import CodecError, KeyMismatch
@@ -50,6 +49,7 @@ from mpqueue.forward import history
 from mpqueue.forward.feed import Batch
 from mpqueue.forward.omissions import OmissionList
 from mpqueue.forward.probe import Prober
+from mpqueue.forward.queue_rollback import QueueRollback
 from mpqueue.forward.record import PlainRecords, Record, latest_time
 from mpqueue.forward.run import Run
 from mpqueue.forward.sink import SinkError, SinkLost, SinkRefused, SinkUnavailable
@@ -73,6 +73,7 @@ class Reconciler:
         self._possibly_sent = partial(ledger_recovery.possibly_sent, queue)
         self._omissions = OmissionList(queue, run.sink, file)
         self.prober = Prober(run, self._omissions, self._require_resendable)
+        self._rollback = QueueRollback(run, self._omissions)
         self.ledger = file.ledger
         self.report = Report(exact=file.resent.exact, total_exact=not file.state.unreported)
         # Whether connect() has succeeded, so that the state file describes this run's sink.
@@ -106,7 +107,7 @@ class Reconciler:
         self._queue._check_path()  # Items to resend are read through the queue's path.
         self._checked_seq = self._queue._counter_stats().next_seq
         outcome = self._decide(observed := self._observe(), checking=False)
-        found, unproven = outcome.found, list(self._find_unproven(observed))
+        found, unproven = outcome.found, list(self._rollback.find_unproven(observed))
         # Forget any possible loss that the sink has reported (`doubt`). The operator has answered
         # that report with --acked, because `_decide()` would otherwise have raised.
         self.prober.questions = outcome.questions._replace(doubt=0)
@@ -114,7 +115,7 @@ class Reconciler:
             self._retract(ledger.between(*each))  # `_apply()` ignores the weakened spans.
             file.apply(ledger.weaken(*each, Kind.PRESUMED))
         self._enforce_strict(outcome.loss)
-        found = self._mark_server(found)
+        found = self._rollback.mark_server(found)
         changes, confirmed, state = reconciliation.adopt(self.prober.facts, found, unproven)
         for change in changes:
             file.apply(change)
@@ -135,59 +136,6 @@ class Reconciler:
         self.prober.accept()
         self.has_connected = True
 
-    def _mark_server(self, found: Probe) -> Probe:
-        """After a reboot of the queue's machine, store the queue's new epoch in the sink.
-
-        A reboot may have rolled the queue's disk back. For example, the forwarder passed over item
-        6 and sent item 7 to this server, and the rollback has queued item 6 again. The server's
-        offset, 7, then wrongly implies that the server has item 6.
-
-        This method first arranges for such queued items to be sent under new offsets. It then
-        stores the epoch in the server, so that later connections to this server do not repeat that
-        work. `_model.forwarding.omissions.Reboots` explains the rule.
-
-        Return a copy of `found` whose `state` is the one to save in the state file.
-        """
-        file, state, epoch = self._file, found.state, self._queue._counter_stats().epoch
-        reboots = file.reboots
-        for (_, until), written in self._omissions.diverged.items():
-            # The server may lack the items in this range, which end at `until`. Storing the queue's
-            # epoch in the server ends that doubt only for the queue's current name and UUID. If the
-            # range was sent under a former name or UUID, record in the state file instead that the
-            # range needs no further check.
-            if until <= end_of(found.bases):
-                reboots = reboots.trusting(written, until)
-        if state.reboot < epoch and offset_of(history.oldest_queued(self._queue))[0] < epoch:
-            reboots = Reboots([*reboots.confirmed, (epoch, position_of(state.offset))])
-            state = state._replace(reboot=epoch)
-        if self._omissions.predates(state.reboot):
-            self._withdraw_queued([*found.omitted, *found.diverged])
-            self._omissions.record_reboot(state.reboot)
-        file.set_reboots(reboots)
-        return found._replace(state=state._replace(passed=file.state.passed))
-
-    def _withdraw_queued(self, ranges: list[Range]) -> None:
-        """Durably remove from the ledger the items in `ranges` that are still queued.
-
-        The open sink may lack these items although it has later ones. The forwarder will move them
-        to the end of the queue and send them under new offsets, even if another server already has
-        them.
-        """
-        file, end = self._file, max((until for _, until in ranges), default=0)
-        offsets = [
-            offset_of(position)
-            for position in history.queued_until(self._queue, end)
-            if self.ledger.kind_at(position) is not None
-            and any(after < position <= until for after, until in ranges)
-        ]
-        if offsets:
-            withdrawn = [(span.first - 1, span.last) for span in spans_of(offsets)]
-            for each in withdrawn:
-                file.apply(Change(*each))
-            file.retract(withdrawn)
-            file.save(file.state._replace(passed=max(file.state.passed, offsets[-1][1])))
-            file.sync_or_discard_journal()
-
     def _decide(self, found: Probe, *, checking: bool = True) -> Outcome:
         """Decide how to proceed, given the result `found` of a probe of the sink.
 
@@ -202,13 +150,8 @@ class Reconciler:
         for problem in outcome.answered:
             self._run.on_choice(problem.summary)
         if outcome.refusal:
-            raise self._refusal(outcome.refusal, outcome.is_question)
+            raise self._run.refusal(outcome.refusal, outcome.is_question)
         return outcome
-
-    def _refusal(self, problem: Problem, is_question: bool = False) -> SinkRefused:
-        error = SinkRefused(f"{self._queue.path}: {problem.message}")
-        error._problem = problem.summary if is_question else ""
-        return error
 
     def _observe(self) -> Probe:
         """Probe the sink, and note whether a failover has made the loss count inexact."""
@@ -255,52 +198,6 @@ class Reconciler:
                     self._copy_notes()
             self._file.save(saved._replace(missing=missing, receipt=receipt))
         return found, missing
-
-    def _find_unproven(self, found: Probe) -> Iterator[Range]:
-        """Yield the ranges of queued items that the sink may lack although it has later ones.
-
-        For example, item 5 is dead-lettered and item 6 is sent. The queue's disk is then rolled
-        back to a snapshot in which item 5 is still queued, and the sink offset wrongly implies that
-        the sink has item 5. A rollback begins a new epoch, so only earlier epochs are checked.
-
-        This method reads back the offsets of the sink's records, if the sink supports that, and
-        yields the items that are not among them. The items that are checked depend on the sink:
-
-        - If the sink does not store `Omissions`, even confirmed items are checked, because the sink
-          may have lost them after the snapshot.
-        - If the sink stores `Omissions` and its table has gained a partition, only unconfirmed
-          items are checked. The new partition may have received and lost them after the snapshot.
-        - If the sink stores `Omissions` and has gained no partition, nothing is checked.
-        """
-        has_list = self._omissions.is_kept
-        if not found.last or (has_list and not self._sink._has_outgrown(found.state.receipt)):
-            return
-        proven = max(end_of(found.bases), position_of(found.state.offset) if has_list else 0)
-        until = min(found.position, position_of((self._queue._counter_stats().epoch, 0)))
-        first = history.next_to_send(self._queue, found.state.rejected, until)
-        if (end := max(first - 1, proven)) >= until:
-            return
-        if latest := found.state.offered_time:
-            # An item that was put after the last send cannot have been sent. If the ledger lists
-            # its position anyway, the queue was rolled back and has reused that position. Refuse
-            # the sink now. count_stored() makes the same check later, but would miss an item that
-            # had been moved to the tail in the meantime.
-            for position in history.queued_until(self._queue, until, latest):
-                if position <= self.ledger.confirmed and self.ledger.was_sent(position):
-                    raise self._refusal(Problem(Reason.NEVER_SENT, offset_of(position)))
-        # The sink offset normally proves that the sink has the record at that offset. There are two
-        # exceptions. If `_offset_is_exact` is false, the sink may only be repeating the offset that
-        # the forwarder gave it. If the sink stores a list of omitted items (`has_list`), this code
-        # runs only because the table has a new partition, and that partition may have lost the
-        # record.
-        stored = {found.position} if self._sink._offset_is_exact and not has_list else set()
-        for offset in self._sink._read_back(offset_of(end + 1)):
-            stored.add(position_of(offset))
-            self._run.heartbeat()
-        for position in sorted({*stored, until + 1}):
-            if end < (last := min(position - 1, until)):
-                yield end, last
-            end = max(end, position)
 
     def verify(self) -> None:
         """Run the sink's checks, and verify that its last item is the one that the ledger expects.
@@ -499,7 +396,7 @@ class Reconciler:
             # was not, new items reuse positions that the ledger lists as sent. Only their enqueue
             # times show that they were never sent.
             if not self.ledger.was_sent(position) or record.enqueued_at > latest > 0:
-                raise self._refusal(Problem(Reason.NEVER_SENT, record.offset))
+                raise self._run.refusal(Problem(Reason.NEVER_SENT, record.offset))
         return len(records)
 
     def is_continuation(self, records: Sequence[Record]) -> bool:

@@ -6,9 +6,10 @@ from typing import Any, NamedTuple
 from mpqueue import _native
 from mpqueue._core.forward_state import StateFile
 from mpqueue._core.queue import Queue
+from mpqueue._model.forwarding.messages import Problem
 from mpqueue._sinks.offsets import Offsets
 from mpqueue.forward.record import Record
-from mpqueue.forward.sink import BaseSink
+from mpqueue.forward.sink import BaseSink, SinkRefused
 
 
 def address_of(sink: BaseSink) -> str:
@@ -36,3 +37,9 @@ class Run(NamedTuple):
     warn: Callable[[str], object]
     heartbeat: Callable[[], object]
     count_all: Callable[[Iterator[Record]], int]  # Counts records, and sends heartbeats meanwhile.
+
+    def refusal(self, problem: Problem, is_question: bool = False) -> SinkRefused:
+        """Return the error for `problem`. If `is_question` is true, --acked can answer it."""
+        error = SinkRefused(f"{self.queue.path}: {problem.message}")
+        error._problem = problem.summary if is_question else ""
+        return error

@@ -32,9 +32,6 @@ UNLISTED_REMOVALS = (
     "messages is too long or contradicts its counters"
 )
 
-UNREADABLE = "the stream {} confirmed message {} but cannot read it"
-FILLS_GAP = "the stream {}; the missing items will be sent again and arrive out of order"
-
 
 class Verdict(Enum):
     """What happened to the missing messages."""

@@ -13,21 +13,24 @@ causes such growth too, so the operator must decide. This applies only to a stre
 publisher writes. For a shared stream, see `nats.marker` and `Evidence.may_be_rebuilt`.
 """
 
-from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from mpqueue.forward.nats.receipt import Receipt
 
-type Peak = Sequence[int]
-"""A stream's creation time hash, its peak, and its last sequence number at the last check."""
 
+class Peak(NamedTuple):
+    """The highest confirmed sequence number that a rollback has discarded from a stream."""
 
-def next_peak(peak: Peak, saved: Receipt, last_seq: int) -> Peak:
-    """Return the peak after a check that found the stream to end at the message `last_seq`."""
-    created, seq, checked = peak
-    if saved.seq > max(last_seq, seq if created == saved.created else 0):
-        return saved.created, saved.seq, last_seq
-    return created, seq, last_seq if created == saved.created != 0 else checked
+    created: int = 0  # A hash of the stream's creation time.
+    seq: int = 0
+    checked: int = 0  # The stream's last sequence number at the last check.
+
+    def after_check(self, saved: Receipt, last_seq: int) -> Peak:
+        """Return the peak after a check that found the stream to end at the message `last_seq`."""
+        is_same_stream = self.created == saved.created
+        if saved.seq > max(last_seq, self.seq if is_same_stream else 0):
+            return Peak(saved.created, saved.seq, last_seq)
+        return self._replace(checked=last_seq) if is_same_stream and self.created else self
 
 
 async def find_sign(peak: Peak, receipt: int, last_seq: int, messages: Any) -> str:
@@ -35,9 +38,10 @@ async def find_sign(peak: Peak, receipt: int, last_seq: int, messages: Any) -> s
 
     `messages` is the `Messages` object that reads the stream.
     """
-    (created, seq, checked), saved = peak, Receipt.unpack(receipt)
-    has_grown = created == saved.created and 0 < saved.seq < seq and last_seq > checked
-    if not has_grown or last_seq <= saved.seq or await messages.get(seq=saved.seq):
+    saved = Receipt.unpack(receipt)
+    is_below_peak = peak.created == saved.created and 0 < saved.seq < peak.seq
+    has_grown = last_seq > max(peak.checked, saved.seq)
+    if not (is_below_peak and has_grown) or await messages.get(seq=saved.seq):
         return ""
     return (
         f"the stream was rolled back earlier, and now ends at message {last_seq} instead of "

@@ -30,10 +30,6 @@ _PROMPT_S = 1.0
 _RETRY_S = 2.0  # The interval between attempts to compare a server that has not answered.
 
 _OnError = Callable[[Exception], Awaitable[None]]
-ONE_REPLICA = (
-    "the stream {0} is stored on only one server of the cluster, so it cannot fail over; run nats "
-    "stream edit {0} --replicas 3"
-)
 
 
 class Topology:

@@ -25,7 +25,8 @@ from mpqueue.forward.reconcile import Reconciler
 from test_failback_model import RollbackWorld
 from test_forward_model import simulation
 from test_names_model import NamesWorld
-from test_refusals import Schema, postgres, schema
+from test_refusals import postgres
+from test_table_refusals import Schema, schema
 
 pytestmark = pytest.mark.extended
 

@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 
 from forward_rig import ForwardOnce, forward_once
-from test_refusals import Schema, postgres, schema
+from test_refusals import postgres
+from test_table_refusals import Schema, schema
 from test_tables import partition
 
 pytestmark = pytest.mark.extended

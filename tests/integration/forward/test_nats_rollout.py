@@ -52,7 +52,7 @@ def follower(nats: Nats, clustered: None, monkeypatch: pytest.MonkeyPatch) -> Fo
     original, peer = NatsSubject._request, Follower()
     monkeypatch.setattr(NatsSubject, "_request", request)
     monkeypatch.setattr("mpqueue.forward.nats.rollout._POLL_S", 0)
-    for module in ("nats.sink", "nats.rollout"):
+    for module in ("nats.connection", "nats.rollout"):
         monkeypatch.setattr(f"mpqueue.forward.{module}.monotonic", lambda: peer.now)
     create_stream(nats)
     return peer
@@ -280,7 +280,7 @@ def test_reused_sequence_numbers_do_not_hide_a_loss_after_an_election(
         await js.purge_stream("mpq")
 
     # A cluster keeps the stream's creation time when the replicas lose their files.
-    monkeypatch.setattr("mpqueue.forward.nats.sink.hash_created", lambda text: 1)
+    monkeypatch.setattr("mpqueue.forward.nats.connection.hash_created", lambda text: 1)
     follower.elected = "2026-01-01T00:00:00Z"
     run()
     nats.call(rebuild)

@@ -15,7 +15,8 @@ from mpqueue._sinks.files.checkpoint import SLOT
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, open_sink
 from test_final_checks import after_the_first_batch
-from test_refusals import Schema, postgres, schema
+from test_refusals import postgres
+from test_table_refusals import Schema, schema
 
 pytestmark = pytest.mark.extended
 

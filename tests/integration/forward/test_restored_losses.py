@@ -15,7 +15,8 @@ from conftest import OpenQueue
 from forward_rig import ForwardOnce, broker, forward_once, run_server
 from mpqueue.cli import main
 from test_nats_removals import create_stream, nats, server
-from test_refusals import Schema, postgres, schema
+from test_refusals import postgres
+from test_table_refusals import Schema, schema
 
 __all__ = ["broker", "forward_once", "nats", "postgres", "schema", "server"]  # fixtures
 

@@ -10,7 +10,8 @@ from mpqueue.cli import main
 from mpqueue.forward import Record, SinkRefused, Source
 from test_final_checks import after_the_first_batch
 from test_missing_partitions import payloads
-from test_refusals import Schema, postgres, schema
+from test_refusals import postgres
+from test_table_refusals import Schema, schema
 from test_tables import add, partition
 
 pytestmark = pytest.mark.extended

@@ -14,7 +14,8 @@ from forward_rig import ForwardOnce, bodies, broker, forward_once
 from mpqueue.forward import Forwarder, open_sink
 from mpqueue.forward.nats.chain import list_breaks
 from test_nats_removals import create_stream, nats, restart_without, server
-from test_refusals import Schema, postgres, schema
+from test_refusals import postgres
+from test_table_refusals import Schema, schema
 
 pytestmark = pytest.mark.exhaustive
 

@@ -11,7 +11,8 @@ from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once
 from mpqueue._model.forwarding.ledger import offset_of
 from mpqueue.cli import main
-from test_refusals import Schema, postgres, schema
+from test_refusals import postgres
+from test_table_refusals import Schema, schema
 
 pytestmark = pytest.mark.extended
 

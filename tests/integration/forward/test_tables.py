@@ -17,7 +17,8 @@ from mpqueue.forward.reconcile import Reconciler
 from mpqueue.forward.run import address_of
 from test_final_checks import after_the_first_batch
 from test_forwarder import MemorySink
-from test_refusals import Schema, postgres, schema, trigger
+from test_refusals import postgres
+from test_table_refusals import Schema, schema, trigger
 
 pytestmark = pytest.mark.exhaustive
 

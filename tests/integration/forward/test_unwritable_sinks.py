@@ -11,7 +11,8 @@ from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once, run_server
 from mpqueue.cli import main
 from test_nats_removals import nats, server
-from test_refusals import Schema, postgres, schema, trigger
+from test_refusals import postgres
+from test_table_refusals import Schema, schema, trigger
 
 pytestmark = pytest.mark.exhaustive
 
