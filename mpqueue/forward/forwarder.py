@@ -552,7 +552,7 @@ class Forwarder:
                 before, took = took, checked_at - now
                 busy_check_s = max(_BUSY_CHECK_S, min(before, took) / _BUSY_CHECK_SHARE)
                 if batch is None:
-                    self._note_success()
+                    self._note_success("available again")
             if batch is not None:
                 reconciler.verify_bases()
                 reconciler.verify_new_offsets(batch)
@@ -591,10 +591,11 @@ class Forwarder:
             delay -= step
         time.sleep(delay)
 
-    def _note_success(self) -> None:
+    def _note_success(self, what: str) -> None:
+        """Report `what` if the sink had been failing, and restart the backoff."""
         self._writes_failing = False
         if self._failing_since is not None:
-            self._warn(f"{self._sink.name}: writing resumed")
+            self._warn(f"{self._sink.name}: {what}")
             self._failing_since = None
             self._last_error = ""
             self._backoff.reset()
@@ -683,7 +684,7 @@ class Forwarder:
             self._writes_failing = True
             raise
         reconciler.confirm(records[accepted - 1].offset, save=feed is None)
-        self._note_success()
+        self._note_success("writing resumed")
         return accepted
 
     @contextmanager
@@ -736,7 +737,7 @@ class Forwarder:
             self._reached = self._connected = True
             self._connect_s = time.monotonic() - began
             if not self._writes_failing:
-                self._note_success()
+                self._note_success("available again")
             for batch in self._in_batches(self._missing(reconciler)):
                 self._resend(reconciler, batch)
             reconciler.write_off()

@@ -6,6 +6,7 @@ that were put.
 
 import contextlib
 import os
+import re
 import shutil
 import signal
 import sys
@@ -106,7 +107,7 @@ def test_forwarding_resumes_after_an_outage(
     broker.start()
     wait_until(lambda: len(q) == 0)
     process.send_signal(signal.SIGTERM)
-    assert "writing resumed" in wait_for_exit(process)
+    assert re.search("available again|writing resumed", wait_for_exit(process))
     assert bodies(broker, q) == numbers(0, 2000)
 
 

@@ -1,5 +1,6 @@
 """One of the servers in a URL is unreachable or rejects the login, and the others work."""
 
+import re
 import signal
 import socket
 from collections.abc import Callable, Iterator
@@ -191,7 +192,7 @@ def test_the_forwarder_outlasts_a_restart_of_the_primary_if_the_standby_rejects_
 ) -> None:
     def await_message(words: str) -> None:
         assert process.stderr is not None
-        assert any(words in line for line in process.stderr)
+        assert any(re.search(words, line) for line in process.stderr)
 
     q, (standby, primary) = open_queue(), cluster.nodes
     reject_postgres(standby)
@@ -202,7 +203,7 @@ def test_the_forwarder_outlasts_a_restart_of_the_primary_if_the_standby_rejects_
     q.put(b"2")
     await_message("others are unavailable")
     primary.start()
-    await_message("writing resumed")
+    await_message("available again|writing resumed")
     process.terminate()
     wait_for_exit(process)
     assert [record.body for record in primary.stored(q.uuid)] == [b"1", b"2"]
