@@ -1,17 +1,46 @@
-"""Find the open files of a logging handler that is not one of the standard ones."""
+"""Find the open files of a logging handler that is not one of the standard ones.
 
+The search starts from the handler's *variables*: its attributes, and the global and enclosing
+variables that its code names.
+"""
+
+import dis
+import fcntl
+import functools
+import gc
 import io
-from collections.abc import Iterator
+import os
+import sys
+from collections import deque
+from collections.abc import Iterator, Reversible
 from contextlib import suppress
 from itertools import islice
-from types import FunctionType, MemberDescriptorType, ModuleType
-from typing import Any
+from types import (
+    BuiltinMethodType,
+    CodeType,
+    FunctionType,
+    MemberDescriptorType,
+    MethodType,
+    ModuleType,
+)
+from typing import Any, NamedTuple
 
 FILE_TYPES = io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO
 _LEAVES = str, bytes, int, float, type(None), type, FunctionType, ModuleType
+_CONTAINERS = list, tuple, dict, deque, set, frozenset
 _STANDARD_MODULES = "logging", "logging.handlers"
-_DEPTH = 3  # This is enough for `handler.stream.files[0]` and `handler.files[name].stream`.
-_SAMPLE = 32  # A container is skipped if its first 32 elements have no file.
+_DEPTH = 2  # This is enough for `variable.files[0]` and `variable[name].stream`.
+_CALL_DEPTH = 3  # A method can call a function, which can call another one.
+_SAMPLE = 32  # A container is skipped if this many elements at each of its ends have no file.
+
+
+class Files(NamedTuple):
+    """The files that a handler may write. A file can be listed more than once."""
+
+    objects: list[Any]  # The file objects.
+    # Those of `objects` that are variables themselves. The others belong to another object, so only
+    # that object may flush them.
+    direct: list[Any]
 
 
 def is_custom(handler: object) -> bool:
@@ -22,18 +51,83 @@ def is_custom(handler: object) -> bool:
     return not isinstance(getattr(handler, "stream", None), (*FILE_TYPES, io.StringIO, type(None)))
 
 
-def files_of(handler: object) -> Iterator[Any]:
-    """Yield the file objects in a handler's attributes. A file can be yielded more than once."""
+def files_of(handler: object) -> Files:
+    """Return the files that are, or are inside, the variables of a handler."""
+    classes = (each for each in type(handler).__mro__ if not _is_library(each.__module__))
+    shared = (value for each in classes for value in _attributes(each))
+    variables = list(_with_used_variables([*_attributes(handler), *shared]))
+    if any(each is os.write or each is os.writev for each in variables):
+        variables += [_as_file(each) for each in variables if type(each) is int]
+    direct = [each for each in variables if issubclass(type(each), FILE_TYPES)]
     # The console of a rich.logging.RichHandler can look up sys.stdout for each write.
     console_file = getattr(getattr(handler, "console", None), "file", None)
-    shared = [value for each in type(handler).__mro__ for value in _attributes(each)]
-    for value in console_file, *_attributes(handler), *shared:
-        yield from _files_in(value, _DEPTH - 1)
+    others = (each for each in (console_file, *variables) if each is not handler)
+    return Files([file for each in others for file in _files_in(each, _DEPTH)], direct)
 
 
-def is_own(handler: object, file: object) -> bool:
-    """Return whether `file` is an attribute of `handler` itself, and not of another object."""
-    return any(each is file for each in _attributes(handler))
+def _as_file(number: int) -> io.FileIO | None:
+    """Return a file object that borrows the descriptor `number`, if that is open for writing."""
+    with suppress(OSError, ValueError, OverflowError):
+        if fcntl.fcntl(number, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY:
+            return io.FileIO(number, "w", closefd=False)
+    return None
+
+
+def _with_used_variables(values: list[Any]) -> Iterator[Any]:
+    """Yield each of `values` once, and also the variables that the callable ones use."""
+    seen: dict[int, object] = {}
+    for _ in range(_CALL_DEPTH + 1):
+        new = {id(each): each for each in values if id(each) not in seen}
+        seen |= new
+        yield from new.values()
+        values = [used for each in new.values() for used in _used_by(each)]
+
+
+def _used_by(value: Any) -> list[Any]:
+    """Return the variables that a call of `value` can use, other than the call's arguments."""
+    if (kind := type(value)) is FunctionType:
+        return [] if _is_library(value.__globals__.get("__name__")) else _variables_of(value)
+    if value is print:
+        return [sys.stdout]
+    if kind is functools.partial:
+        return [value.func, *value.args, *value.keywords.values()]
+    if kind is BuiltinMethodType:
+        return [value.__self__]
+    return gc.get_referents(value) if kind in (MethodType, staticmethod, classmethod) else []
+
+
+def _is_library(module: object) -> bool:
+    """Return whether a module name belongs to the standard library or to mpqueue."""
+    package = str(module).partition(".")[0]
+    return package == "mpqueue" or package in sys.stdlib_module_names
+
+
+def _variables_of(function: FunctionType) -> list[Any]:
+    found = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+    found += gc.get_referents(*function.__closure__ or ())
+    for name, *attributes in _global_names(function.__code__):
+        value = function.__globals__.get(name, print if name == "print" else None)
+        for attribute in attributes:
+            if type(value) is ModuleType:
+                value = vars(value).get(attribute)
+        found.append(value)
+    return found
+
+
+@functools.lru_cache(maxsize=4096)
+def _global_names(code: CodeType) -> frozenset[tuple[str, ...]]:
+    """Return the global names that `code` reads, with their attributes, as in ("os", "write")."""
+    names: list[list[str]] = []
+    name: list[str] = []
+    for instruction in dis.get_instructions(code):
+        if instruction.opname == "LOAD_GLOBAL":
+            names.append(name := [instruction.argval])
+        elif instruction.opname == "LOAD_ATTR":
+            name.append(instruction.argval)
+        elif instruction.opname != "EXTENDED_ARG":
+            name = []
+    inner = (_global_names(each) for each in code.co_consts if type(each) is CodeType)
+    return frozenset(map(tuple, names)).union(*inner)
 
 
 def _attributes(owner: object) -> list[object]:
@@ -57,10 +151,20 @@ def _files_in(value: Any, depth: int) -> list[Any]:
         return [value]
     if not depth or issubclass(kind, _LEAVES):
         return []
-    if not issubclass(kind, (list, tuple, dict)):
+    if not issubclass(kind, _CONTAINERS):
         return [file for each in _attributes(value) for file in _files_in(each, depth - 1)]
     elements = dict.values(value) if issubclass(kind, dict) else value
-    # Iterate over copies, because another thread may change the container.
-    if not any(_files_in(each, depth - 1) for each in list(islice(elements, _SAMPLE))):
+    if not any(_files_in(each, depth - 1) for each in _copy(elements, _SAMPLE)):
         return []
-    return [file for each in list(elements) for file in _files_in(each, depth - 1)]
+    return [file for each in _copy(elements) for file in _files_in(each, depth - 1)]
+
+
+def _copy(elements: Any, at_each_end: int | None = None) -> list[Any]:
+    """Return a container's elements, or those at its ends. Another thread may be changing it."""
+    for _ in range(100):
+        with suppress(RuntimeError):  # The container has changed, so try again.
+            found = list(islice(elements, at_each_end))
+            if len(found) == at_each_end and isinstance(elements, Reversible):
+                found += islice(reversed(elements), at_each_end)
+            return found
+    return []

@@ -592,17 +592,16 @@ class QueueListener(logging.handlers.QueueListener):
         try:
             self._watch.unsynced.sync()
         except OSError as error:
-            self._repeat_all(error)
+            self._repeat_unsynced(error)
 
-    def _repeat_all(self, error: OSError) -> None:
-        """After a failed sync, have the unacked records passed to every handler again."""
+    def _repeat_unsynced(self, error: OSError) -> None:
+        """After a failed sync, pass the unacked records again to the handlers that write files."""
         text = f"cannot sync a log file, so its latest records will be written again: {error}"
         records.print_to_stderr(records.notice(logging.ERROR, text))
-        keys = [_key(each.item) for each in self._unsettled if each.item is not None]
+        for write in self._unsettled.values():
+            write.undo(self._watch.file_writers)
         self._release_all()
         self._watch.finished.clear()
-        for key in keys:
-            del self._progress[key]
         if self._stopping.wait(PAUSE_MAX_S):
             self._limit = 0  # Leave the records to the next listener.
 

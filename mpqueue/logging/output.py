@@ -103,6 +103,13 @@ class Write:
         calls = self.calls + self.earlier
         return any(call.reached_destination() for call in calls) if calls else self.accepted
 
+    def undo(self, names: set[str]) -> None:
+        """Mark this call and the calls that it made as not done, if they are of a named handler."""
+        if self.name.removesuffix("+") in names:
+            self.done = False
+        for call in self.calls + self.earlier:
+            call.undo(names)
+
     def dump(self) -> list[Any]:
         """Return JSON data that says which handlers have written the record. `load()` reads it."""
         calls = [x.dump() for x in self.calls + self.earlier if x.tracked or not self.done]
@@ -149,6 +156,7 @@ class Output:
         self.backlog = deque[Write]()
         self.errors: list[BaseException] = []  # The errors of the latest call of the handler.
         self.running = False
+        self._caller: Output | None = None  # While `running`, the handler that called this one.
         # True during a recursive call, in which this handler calls itself or one of its callers.
         self.nested = False
         # The number of failed retries of the oldest unwritten record, and the monotonic time of its
@@ -258,6 +266,7 @@ class Output:
         """
         watch, outer = self.watch, self.watch.output
         watch.output, self.write, self.errors, self.running = self, write, [], True
+        self._caller = outer
         try:
             if outer is None:
                 watch.refresh()
@@ -267,7 +276,7 @@ class Output:
             with contextlib.suppress(Exception):  # handleError() may be missing, or may raise.
                 self.handler.handleError(write.record)
         finally:
-            watch.output, self.running = outer, False
+            watch.output, self.running, self._caller = outer, False, None
             if outer is None:
                 watch.end_call()
         return not self.errors
@@ -326,8 +335,15 @@ class Output:
 
     def _note_files(self) -> None:
         """Have the listener sync the handler's files, if it has any, before the next ack."""
-        if self.watch.is_durable:
-            self.watch.unsynced.add_handler(self.handler, self._is_custom)
+        watch = self.watch
+        if watch.is_durable and watch.unsynced.add_handler(self.handler, self._is_custom):
+            self.note_file_writer()
+
+    def note_file_writer(self) -> None:
+        """Have a failed sync repeat the records of this handler and of those that called it."""
+        self.watch.file_writers.add(self.name)
+        if self._caller is not None:
+            self._caller.note_file_writer()
 
 
 def current() -> Output | None:
@@ -335,10 +351,15 @@ def current() -> Output | None:
     return watch.output if (watch := listeners.get(threading.get_ident())) else None
 
 
-def unsynced_files() -> UnsyncedFiles | None:
-    """Return the files to sync if a listener that syncs is calling a handler in this thread."""
-    watch = listeners.get(threading.get_ident())
-    return watch.unsynced if watch and watch.output and watch.is_durable else None
+def note_file_change() -> UnsyncedFiles | None:
+    """Note that the handler that is running in this thread changes a file.
+
+    Return its listener's files to sync, or None unless a listener that syncs is calling a handler.
+    """
+    if (output := current()) is None or not output.watch.is_durable:
+        return None
+    output.note_file_writer()
+    return output.watch.unsynced
 
 
 @functools.cache
@@ -352,8 +373,10 @@ def watch_opened_files() -> None:
     events, running, thread_id = AUDIT_EVENTS, listeners, threading.get_ident
 
     def audit(event: str, args: tuple[Any, ...]) -> None:
-        if event in events and thread_id() in running and (unsynced := unsynced_files()):
-            unsynced.audit(event, args)
+        if event in events and thread_id() in running:
+            only_reads = event == "open" and args[2] & os.O_ACCMODE == os.O_RDONLY
+            if not only_reads and (unsynced := note_file_change()):
+                unsynced.audit(event, args)
 
     sys.addaudithook(audit)
 

@@ -4,7 +4,7 @@ A handler's flush() only passes the records to the kernel. Without a sync, a pow
 the acks and lose the records.
 
 A standard handler writes only its `stream`. The other files of a custom handler are found in its
-attributes (see `handler_files`), or through Python's audit events when the handler opens them.
+variables (see `handler_files`), or through Python's audit events when the handler opens them.
 """
 
 import errno
@@ -31,14 +31,15 @@ class UnsyncedFiles:
     """The regular files that have been written since the last `sync()`."""
 
     def __init__(self) -> None:
-        self._streams: dict[int, Any] = {}  # Each stream that has been examined, by its id().
+        # Each stream that has been examined, and whether it has a file, by the stream's id().
+        self._streams: dict[int, tuple[Any, bool]] = {}
         # Each stream that has a file, and an O_PATH descriptor of that file. That descriptor finds
         # the file even after a rotation. Unlike closing a duplicate descriptor, closing it does not
         # release the application's locks on the file.
         self._held: list[tuple[Any, int]] = []
         self._searched: set[int] = set()  # The id() of each custom handler that has been searched.
         self._search_at = 0.0  # When `_searched` expires, unless a sync clears it earlier.
-        self._buffered: list[Any] = []  # The found files that are attributes of a handler itself.
+        self._buffered: list[Any] = []  # The found files that are variables of a handler itself.
         self._found: dict[str, Any] = {}  # The file objects of those handlers, by their paths.
         # Each path that a handler has opened or created, and whether it may contain acked records.
         self._paths: dict[str, bool] = {}
@@ -49,22 +50,32 @@ class UnsyncedFiles:
         self._error: OSError | None = None  # The error that the next sync() must raise.
         self.pending = False  # Whether sync() has a file to sync.
 
-    def add_handler(self, handler: Any, is_custom: bool) -> None:
-        """Record that `handler` has written a record."""
-        if (stream := getattr(handler, "stream", None)) is not None:
-            self.add_stream(stream)
+    def add_handler(self, handler: Any, is_custom: bool) -> bool:
+        """Record that `handler` has written a record, and return whether a file of it was found.
+
+        A custom handler is searched only once per batch, so its later calls can return False.
+        """
+        stream = getattr(handler, "stream", None)
+        has_file = stream is not None and self.add_stream(stream)
         if is_custom and id(handler) not in self._searched:
             self._searched.add(id(handler))
-            for file in handler_files.files_of(handler):
-                if (descriptor := _regular_descriptor(file)) is not None and file.writable():
-                    self._found[linux.descriptor_path(descriptor)], self.pending = file, True
-                    if handler_files.is_own(handler, file):
-                        self._buffered.append(file)
+            has_file |= self._add_files(handler_files.files_of(handler))
+        return has_file
 
-    def add_stream(self, stream: Any) -> None:
-        """Record that a handler has written to `stream`, which can be any object."""
-        if id(stream) in self._streams:
-            return
+    def _add_files(self, files: handler_files.Files) -> bool:
+        has_file = False
+        for file in files.objects:
+            if (descriptor := _regular_descriptor(file)) is not None and file.writable():
+                self._found[linux.descriptor_path(descriptor)] = file
+                self.pending = has_file = True
+                if any(each is file for each in files.direct):
+                    self._buffered.append(file)
+        return has_file
+
+    def add_stream(self, stream: Any) -> bool:
+        """Record that a handler has written to `stream`. Return whether that is a regular file."""
+        if known := self._streams.get(id(stream)):
+            return known[1]
         if (descriptor := _regular_descriptor(stream)) is not None:
             if len(self._held) >= _HELD_MAX:
                 try:
@@ -73,21 +84,27 @@ class UnsyncedFiles:
                     self._error = error
             self._held.append((stream, os.open(linux.descriptor_link(descriptor), os.O_PATH)))
             self.pending = True
-        self._streams[id(stream)] = stream
+        self._streams[id(stream)] = stream, descriptor is not None
+        return descriptor is not None
 
     def add_path(self, path: Any) -> None:
         """Record that a handler is about to write or create `path`."""
         if (path := _absolute(path)) and (os.path.isfile(path) or not os.path.exists(path)):
             self._paths[path], self.pending = self._has_acked(path), True
 
+    def sync_paths(self) -> None:
+        """Sync the files from `add_path()` now. If that fails, the next sync() raises the error."""
+        try:
+            _sync_paths(set(self._paths))
+        except OSError as error:
+            self._error = error
+
     def audit(self, event: str, args: tuple[Any, ...]) -> None:
-        """Process one of AUDIT_EVENTS, which precedes a handler's file operation.
+        """Process one of AUDIT_EVENTS, which precedes an operation that changes a file.
 
         Raises:
             OSError: A sync that must precede the operation has failed.
         """
-        if event == "open" and args[2] & os.O_ACCMODE == os.O_RDONLY:
-            return
         if not (path := _absolute(args[0])):
             return
         if event in ("os.rename", "os.link"):
@@ -137,7 +154,7 @@ class UnsyncedFiles:
             self.close()
 
     def _sync_found(self, path: str, file: Any) -> None:
-        """Sync a file that was found in a handler's attributes, unless it is unchanged."""
+        """Sync a file that was found in a handler's variables, unless it is unchanged."""
         with suppress(ValueError):  # Another thread may close the file.
             status = os.fstat(file.fileno())
             version = status.st_ino, status.st_size, status.st_mtime_ns

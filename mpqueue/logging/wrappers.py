@@ -27,7 +27,7 @@ from mpqueue.logging.output import (
     check_result,
     current,
     listeners,
-    unsynced_files,
+    note_file_change,
     watch_opened_files,
 )
 
@@ -340,7 +340,7 @@ def _call(handler: Any, name: str, method: Callable[..., Any], *args: Any, **kwa
 def _flush_stream(handler: Any, name: str, flush: Any, *args: Any, **kwargs: Any) -> Any:
     """Call `flush`, and record the stream, because another handler may call emit() directly."""
     result = check_result(handler, name, flush(*args, **kwargs))
-    if unsynced := unsynced_files():
+    if unsynced := note_file_change():
         unsynced.add_stream(getattr(handler, "stream", None))
     return result
 
@@ -354,11 +354,17 @@ def _roll_over(handler: Any, name: str, method: Any, *args: Any, **kwargs: Any) 
 
 def _rotate(handler: Any, name: str, method: Any, *args: Any, **kwargs: Any) -> Any:
     standard = len(args) == 2 and not kwargs  # A subclass may define an unrelated rotate().
-    if standard and (unsynced := unsynced_files()):
-        unsynced.add_path(args[1])  # A child process may write it, without an audit event.
-        if getattr(handler, "rotator", None):
-            watch_opened_files()
-    return files.rotate(method, *args) if standard and current() else method(*args, **kwargs)
+    if not (standard and current()):
+        return method(*args, **kwargs)
+    if (unsynced := note_file_change()) is None:
+        return files.rotate(method, *args)
+    unsynced.add_path(args[1])  # A child process may write it, without an audit event.
+    if has_rotator := getattr(handler, "rotator", None):
+        watch_opened_files()
+    result = files.rotate(method, *args)
+    if has_rotator:
+        unsynced.sync_paths()  # A child process may have replaced acked records with a copy.
+    return result
 
 
 def _handle_error(handler: Any, name: str, method: Callable[..., Any], record: Any) -> None:

@@ -21,20 +21,32 @@ pytestmark = pytest.mark.extended
 
 ITEMS = 60
 LISTENER = """
-import gzip, io, logging.handlers, os, subprocess, sys, time, mpqueue.logging
+import collections, functools, gzip, io, logging.handlers, os, subprocess, sys, time
+import mpqueue.logging
 
 def compress(source, dest):
     with open(source, "rb") as plain, gzip.open(dest, "wb", compresslevel=0) as packed:
         packed.write(plain.read())
     os.remove(source)
 
-def compress_and_stop(source, dest):  # The power fails before the batch ends.
-    compress(source, dest)
+def stop():  # The power fails before the batch ends.
     os.fsync(os.open("other", os.O_CREAT))
     os._exit(0)
 
-def rotating(rotator=None, suffix=""):
-    handler = logging.handlers.RotatingFileHandler("out", maxBytes=200, backupCount=99)
+def compress_and_stop(source, dest):
+    compress(source, dest)
+    stop()
+
+def move_in_child(source, dest):
+    subprocess.run(["sh", "-c", 'cp "$0" "$1" && rm "$0"', source, dest], check=True)
+
+class StopsAfterRollover(logging.handlers.RotatingFileHandler):
+    def doRollover(self):
+        super().doRollover()
+        stop()
+
+def rotating(rotator=None, suffix="", kind=logging.handlers.RotatingFileHandler):
+    handler = kind("out", maxBytes=200, backupCount=99)
     handler.rotator, handler.namer = rotator, lambda name: name + suffix
     return handler
 
@@ -77,6 +89,31 @@ def copy(source, dest):
     subprocess.run(["cp", source, dest], check=True)
     os.remove(source)
 
+class Global(logging.Handler):
+    def emit(self, record):
+        write_line(record.getMessage())
+
+def write_line(text):
+    FILE.write(text)
+
+class Printing(logging.Handler):
+    def emit(self, record):
+        print(record.getMessage())
+
+def closure(file):
+    return Custom(lambda h, r: file.write(r.getMessage()))
+
+def call(handler, record):
+    handler.file(record.getMessage())
+
+def write_descriptor(handler, record):
+    os.write(handler.file, record.getMessage().encode())
+
+def write_to_last(handler, record):
+    print(record.getMessage(), file=list(handler.file)[-1], flush=True)
+
+FILE = open("out-global", "a")
+sys.stdout = open("out-printed", "a")
 inner = logging.FileHandler("out")
 with mpqueue.logging.QueueListener(sys.argv[1], eval(sys.argv[2])):
     pass
@@ -92,6 +129,14 @@ HANDLERS = {
     "renamed-directory": "Custom(bundle)",
     "router": "Custom(lambda h, r: inner.emit(r))",
     "tee": "logging.StreamHandler(Tee(inner.stream))",
+    "global": "Global()",
+    "print": "Printing()",
+    "closure": "closure(open('out', 'a'))",
+    "bound-method": "Custom(call, open('out', 'a').write)",
+    "partial": "Custom(call, functools.partial(print, file=open('out', 'a')))",
+    "descriptor": "Custom(write_descriptor, os.open('out', os.O_WRONLY))",
+    "set": "Custom(write_to_last, {open('out', 'a')})",
+    "long-deque": "Custom(write_to_last, collections.deque([None] * 99 + [open('out', 'a')]))",
 }
 
 
@@ -139,10 +184,15 @@ def test_removed_items_are_in_the_output(tmp_path: Path, name: str) -> None:
         assert (len(q), surviving(disk)) == (0, set(range(ITEMS)))
 
 
-def test_a_compressed_copy_is_synced_before_its_source_is_deleted(tmp_path: Path) -> None:
+@pytest.mark.each_value
+@pytest.mark.parametrize(
+    "handler",
+    ["rotating(compress_and_stop, '.gz')", "rotating(move_in_child, '.gz', StopsAfterRollover)"],
+)
+def test_a_rotated_copy_survives_a_cut_before_the_batch_ends(tmp_path: Path, handler: str) -> None:
     with small_ext4(tmp_path, 16 << 20) as disk, mpqueue.Queue(tmp_path / "q") as q:
         for numbers in range(10), range(10, ITEMS):  # Only the second run rotates the file.
             log(q, numbers)
-            run(listen("rotating(compress_and_stop, '.gz')"), q, disk)
+            run(listen(handler), q, disk)
         assert 0 < len(q) <= ITEMS - 10
         assert surviving(disk) >= set(range(ITEMS - len(q)))

@@ -7,7 +7,7 @@ import logging
 import os
 import threading
 from contextlib import ExitStack, closing
-from logging.handlers import MemoryHandler, RotatingFileHandler
+from logging.handlers import BufferingHandler, MemoryHandler, RotatingFileHandler
 from pathlib import Path
 
 import pytest
@@ -182,3 +182,35 @@ def test_records_are_written_again_after_a_failed_sync(
     with closing(logging.FileHandler(log)) as handler, QueueListener(q, handler):
         assert not recovers or q.join(timeout=100)
     assert (len(q), log.read_text().split()) == ((0, ["0", "1", "2"]) if recovers else (3, []))
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("route", ["direct", "logger", "buffer"])
+def test_a_failed_sync_repeats_nothing_for_a_handler_without_files(
+    open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, route: str
+) -> None:
+    class Mail(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            mailed.append(record.getMessage())
+
+    class Buffer(BufferingHandler):
+        def flush(self) -> None:
+            if text := " ".join(each.getMessage() for each in self.buffer):
+                logging.getHandlerByName("file").handle(logging.makeLogRecord({"msg": text}))
+            self.buffer.clear()
+
+    def fail_three_times(fd: int) -> None:
+        if os.path.samestat(os.fstat(fd), log.stat()) and next(failures, False):
+            os.ftruncate(fd, 0)
+            raise OSError(errno.EDQUOT, "failed")
+
+    q, log, mailed, failures = open_queue(), tmp_path / "log", list[str](), iter([True] * 3)
+    _log(q, 3)
+    monkeypatch.setattr(listener, "PAUSE_MAX_S", 0.0)
+    monkeypatch.setattr(os, "fdatasync", fail_three_times)
+    with closing(logging.FileHandler(log)) as file:
+        file.name, logger = "file", logging.Logger("both")
+        logger.handlers = [Mail(), Buffer(100) if route == "buffer" else file]
+        with QueueListener(q, *([logger] if route == "logger" else logger.handlers)):
+            assert q.join(timeout=100)
+    assert log.read_text().split() == mailed == ["0", "1", "2"]
