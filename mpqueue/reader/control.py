@@ -5,11 +5,14 @@ The control file describes the state of the queue only if it is "current", which
 - It was built since the last boot, for this meta file and epoch.
 - It has the newest format version and is not corrupt.
 - The queue has not been restored from a backup since the file was built.
+- No other file shows a later item. The control file is never synced, so it can lose its latest
+  changes without a reboot, as when a filesystem fails and is mounted again.
 """
 
 import os
 import struct
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -18,7 +21,8 @@ from mpqueue._util import descriptors, linux
 from mpqueue._util.linux import boot_id
 from mpqueue._util.queue_files import open_file, read_file
 from mpqueue.exceptions import Closed
-from mpqueue.reader.files import Meta, check_version, xxh64
+from mpqueue.reader.files import Meta, check_version, read_cursor, xxh64
+from mpqueue.reader.segment import list_segments, open_segments
 
 # A read of the control file can overlap a write, so a record in it counts as corrupt only after
 # this many failed reads.
@@ -120,6 +124,8 @@ def read_control(directory: Path, meta: Meta) -> Control | None:
         except ValueError as error:
             text = f"its {error} record fails its checksum"
             return Control(False, text, values, {}, {}, {}, raw)
+        if _is_behind(directory, meta, descriptor, tail):
+            return Control(False, "it lacks the newest items", values, {}, {}, {}, raw)
     reason = _beyond_tail(values, tail)
     totals = dict(zip(layout.TOTALS_FIELDS, consumer.pop("totals"), strict=True))
     return Control(not reason, reason, values, tail, consumer, totals, raw)
@@ -222,17 +228,54 @@ def _files_changed(directory: Path, descriptor: int, recorded: int) -> bool:
     stamp = xxh64(struct.pack("<q", changed), os.fstat(descriptor).st_ino)
     if not recorded or not changed or recorded == stamp:
         return False
-    with descriptors.closing(open_file(directory / "meta")) as meta:
-        # Check whether a process has the queue open. Each open handle locks one byte above the
-        # offset BYTE_MEMBERS. A recovery locks that whole range, including the byte at BYTE_MEMBERS
-        # itself. So the lock belongs to a handle only if that byte is free.
-        first = layout.BYTE_MEMBERS
-        if linux.is_locked(meta, first, 0) and not linux.is_locked(meta, first):
-            return False
+    if _is_open(directory):
+        return False
     # Read the saved hash again. If it has changed since `recorded` was read, mpqueue itself caused
     # the mismatch: a process updated both `meta` and the hash, and then closed the queue.
     latest = os.pread(descriptor, 8, layout.CONTROL.offset("files_stamp"))
     return int.from_bytes(latest, "little") == recorded
+
+
+def _is_open(directory: Path) -> bool:
+    """Return whether any process has the queue open."""
+    with descriptors.closing(open_file(directory / "meta")) as meta:
+        # Each open handle locks one byte above the offset BYTE_MEMBERS. A recovery locks that whole
+        # range, including the byte at BYTE_MEMBERS itself. So the lock belongs to a handle only if
+        # that byte is free.
+        first = layout.BYTE_MEMBERS
+        return linux.is_locked(meta, first, 0) and not linux.is_locked(meta, first)
+
+
+def _is_behind(directory: Path, meta: Meta, descriptor: int, tail: Mapping[str, int]) -> bool:
+    """Return whether the cursor file or a segment shows an item beyond the control file's `tail`.
+
+    The first process to open the queue makes this check too. See control_is_current().
+    """
+    if _is_open(directory):
+        return False
+    with suppress(PermissionError, ValueError):
+        cursor, _ = read_cursor(directory, meta)
+        if (cursor and cursor.next_seq > tail["next_seq"]) or _has_item_at(directory, meta, tail):
+            # If the tail has moved, a producer has opened the queue since the tail was read.
+            return tail == _active(descriptor, "tail_select", "tail", layout.TAIL)
+    return False
+
+
+def _has_item_at(directory: Path, meta: Meta, tail: Mapping[str, int]) -> bool:
+    """Return whether a published or flushed item follows `tail` in the segments."""
+    active, offset = layout.position_parts(tail["position"])
+    later = [each for each in list_segments(directory) if each >= active]
+    for segment in open_segments(directory, later, meta):
+        if segment.watermark.epoch == meta.epoch and segment.watermark.items > tail["items"]:
+            return True
+        start = max(offset if segment.generation == active else 0, layout.SEGMENT_FIRST)
+        segment.CHUNK = layout.FRAME_HEADER  # Do not fill the page cache with unused space.
+        for frame, _ in segment.headers(start, segment.size):
+            # A producer that was killed can leave a claimed frame beyond the tail.
+            code = layout.CODE_OF_BYTE[frame["state"] & 0xFF]
+            if frame["seq"] >= tail["next_seq"] and code not in (layout.CLAIMED, layout.GAP):
+                return True
+    return False
 
 
 def _beyond_tail(values: Mapping[str, Any], tail: Mapping[str, int]) -> str:
