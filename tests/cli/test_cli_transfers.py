@@ -170,6 +170,17 @@ def test_an_unterminated_last_line_is_stored(data: bytes, warns: bool) -> None:
     assert (b"may be truncated" in done.stderr, bodies("b")) == (warns, data.split())
 
 
+@pytest.mark.each_value
+@pytest.mark.parametrize("source", ["cat input |", "<input"])
+def test_a_truncated_line_does_not_use_up_its_key(source: str) -> None:
+    mpqueue.Queue("b", key_window=10).close()
+    command = f"{source} {shlex.join([*MPQUEUE, 'put', 'b', '--key-from', ':'])}"
+    for data, status in (b"a:1\nb:12", 2), (b"a:1\nb:1234\n", 0), (b"c:5", 0):
+        Path("input").write_bytes(data)
+        assert subprocess.run(command, shell=True, check=False).returncode == status
+    assert bodies("b") == [b"a:1", b"b:1234", b"c:5"]
+
+
 @pytest.mark.extended
 def test_an_empty_move_does_not_choose_the_codec() -> None:
     for values in [], [1]:

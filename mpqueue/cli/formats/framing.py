@@ -177,7 +177,7 @@ def read_batches(
         return read_json_lines(descriptor, max_size, functools.partial(parse_json_line, parse))
     if form == "u32":
         return parse_batches(read_frames(descriptor, form, max_size), _parse_u32, "frame")
-    batches = _read_split(descriptor, form, max_size, max_size)
+    batches = _read_split(descriptor, form, max_size, max_size, keyed=key_from is not None)
     if key_from is None:
         return ([Entry(body, None) for body in batch] for batch in batches)
     unit = "line" if pipe_format.ENDINGS.get(form) == b"\n" else "frame"
@@ -268,12 +268,12 @@ def _starts_full_export(data: bytes) -> bool:
 
 
 def _read_split(
-    descriptor: int, form: str, max_length: int, max_size: int
+    descriptor: int, form: str, max_length: int, max_size: int, keyed: bool = False
 ) -> Iterator[list[bytes]]:
     separator = pipe_format.ENDINGS[form]
     pending: list[bytes] = []
     size = 0
-    for chunk in stdin_pipe.chunks(descriptor, form, lambda: size):  # noqa: B023
+    for chunk in stdin_pipe.chunks(descriptor, form, lambda: size, keyed):  # noqa: B023
         if not pending and _starts_full_export(chunk):
             raise InvalidInput(
                 f"the input comes from `export --frame full`, so it cannot be read as --{form}; "

@@ -25,6 +25,11 @@ _SHARED = (
     "another process is reading from the same stdin, so items may have been split or put twice; "
     "give each process its own pipe"
 )
+_UNTERMINATED = (
+    "the last item lacks its separator, so it may be truncated. It was not put, because its "
+    "deduplication key would make a later run skip the complete item. End it with a separator, and "
+    "put the same input again"
+)
 
 
 def is_stream(descriptor: int) -> bool:
@@ -72,7 +77,7 @@ def codec_options(descriptor: int) -> dict[str, str]:
 
 
 def chunks(
-    descriptor: int, form: str, incomplete: Callable[[], int] = lambda: 0
+    descriptor: int, form: str, incomplete: Callable[[], int] = lambda: 0, keyed: bool = False
 ) -> Iterator[bytes]:
     """Yield the input, which the caller reads as the format `form`, as it arrives.
 
@@ -81,11 +86,15 @@ def chunks(
     bytes that the caller has received after the end of its last item. These bytes stay in the pipe
     unless the pipe is full. If this process is killed, the next reader thus starts at a whole item.
 
+    `keyed` says that the items have deduplication keys. A last item that may be truncated is then
+    refused, because its key would make a later run skip the complete item.
+
     Raises:
         UsageError: Another process has read a chunk in the meantime, or `mpqueue get` writes a
             different format to the pipe, or the output of `get`, `exec` or `work` is truncated, or
-            another mpqueue command writes to the socket.
+            another mpqueue command writes to the socket, or a keyed item may be truncated.
     """
+    ending, has_ending = pipe_format.ENDINGS.get(form), False
     with attribute_errors_to("stdin"), contextlib.ExitStack() as stack:
         mode = os.fstat(descriptor).st_mode
         if stat.S_ISFIFO(mode):
@@ -102,9 +111,12 @@ def chunks(
             stream = _Socket(descriptor, stack)
         else:
             while chunk := _read(descriptor):
+                has_ending = has_ending or bool(ending and ending in chunk)
                 yield chunk
                 if stat.S_ISREG(mode) and (size := os.fstat(descriptor).st_size):
                     progress.report("Reading input", os.lseek(descriptor, 0, os.SEEK_CUR), size)
+            if keyed and has_ending and incomplete():
+                raise UsageError(_UNTERMINATED)
             return
 
         def remove(data: bytes, left: int = 0) -> None:
@@ -115,9 +127,9 @@ def chunks(
             if data and (stream.peek(len(data)) != data or stream.take(len(data)) != data):
                 raise UsageError(_SHARED)
 
-        jobs, ending = pipe_format.carries_jobs(descriptor), pipe_format.ENDINGS.get(form)
+        jobs = pipe_format.carries_jobs(descriptor)
         kept = b""  # The bytes that were yielded and are still in the pipe.
-        has_ending = from_get = False
+        from_get = False
         capacity = 0  # The size of the pipe when the current item began.
         while True:
             try:
@@ -172,6 +184,9 @@ def chunks(
             # earlier items had a separator, or if the item's length is a multiple of PIPE_BUF,
             # which is typical of a writer that was killed in the middle of a long item.
             if has_ending or incomplete() % select.PIPE_BUF == 0:
+                if keyed:
+                    remove(kept)
+                    raise UsageError(_UNTERMINATED)
                 report(
                     "warning: the last item lacks its separator, so it may be truncated; "
                     "check that the command that wrote it succeeded"
