@@ -143,6 +143,20 @@ mpq_status mpq_fail_errno(struct mpq_error *error, const char *format, ...)
     return status;
 }
 
+mpq_status mpq_fail_boot_id(struct mpq_error *error, const char *path)
+{
+    if (errno != ENOENT && errno != EACCES && errno != EPERM)
+        return mpq_fail_errno(error, "%s: cannot read the kernel's boot id", path);
+    const int saved = errno;
+    mpq_fail(error, MPQ_SYSTEM,
+             "%s: cannot read /proc/sys/kernel/random/boot_id (%s), which mpqueue needs to detect "
+             "a reboot; mount all of /proc, or remove ProcSubset=pid from the systemd unit",
+             path, strerror(saved));
+    if (error != nullptr)
+        error->os_errno = saved;
+    return MPQ_SYSTEM;
+}
+
 mpq_status mpq_fail_open(struct mpq_error *error, const char *path, const char *name)
 {
     if (errno != ENOSPC && errno != EDQUOT)

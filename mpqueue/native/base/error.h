@@ -17,6 +17,9 @@ mpq_status mpq_fail_errno(struct mpq_error *error, const char *format, ...);
 /* Like mpq_fail_errno, for a failure to open the existing file `name` for writing. */
 mpq_status mpq_fail_open(struct mpq_error *error, const char *path, const char *name);
 
+/* Like mpq_fail_errno, for a failure to read the kernel's boot id. */
+mpq_status mpq_fail_boot_id(struct mpq_error *error, const char *path);
+
 /* Reports a failed memory allocation for the queue at `path`, and returns MPQ_MEMORY. */
 mpq_status mpq_fail_alloc(struct mpq_error *error, const char *path);
 

@@ -194,7 +194,7 @@ static mpq_status repair_one(const struct mpq_open_args *args, bool dry_run,
     if (status == MPQ_OK)
         status = mpq_meta_read(exclusive.queue, &meta, error);
     if (status == MPQ_OK && exclusive.queue->io->boot_id(exclusive.queue->io, boot_id) != 0)
-        status = mpq_fail_errno(error, "%s: cannot read the kernel's boot id", args->path);
+        status = mpq_fail_boot_id(error, args->path);
     if (status == MPQ_OK) {
         const struct mpq_rebuild_options options = {
             .repair = true, .dry_run = dry_run, .poisoned = meta.poison_errno != 0};

@@ -524,7 +524,7 @@ mpq_status mpq_recover(struct mpq_queue *queue, struct mpq_error *error)
         return status;
     mpq_load_identity(queue, &meta);
     if (queue->io->boot_id(queue->io, boot_id) != 0)
-        return mpq_fail_errno(error, "%s: cannot read the kernel's boot id", queue->path);
+        return mpq_fail_boot_id(error, queue->path);
     struct mpq_generations found;
     status = mpq_generations_list(queue, &found, error);
     if (status == MPQ_OK)

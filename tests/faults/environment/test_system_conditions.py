@@ -9,6 +9,7 @@ import os
 import signal
 import struct
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -25,6 +26,7 @@ from rig import (
     need_root,
     need_tool,
     run,
+    separate_shm_prefix,
     skip_unsupported,
     tmpfs,
     wait_until,
@@ -57,6 +59,16 @@ def test_messages_do_not_present_the_pid_of_another_namespace_as_local(tmp_path:
         (text,) = (each.text for each in doctor.examine(str(path)) if each.topic == "consumer")
         assert "another PID namespace" in text
         child.kill()
+
+
+def test_a_hidden_boot_id_is_reported_with_a_remedy(tmp_path: Path) -> None:
+    mpqueue.Queue(tmp_path / "spool").close()
+    prefix = separate_shm_prefix("mount -t tmpfs t /proc/sys/kernel/random")
+    for subcommand in "get", "doctor":
+        command = [*prefix, sys.executable, "-P", "-m", "mpqueue", subcommand, tmp_path / "spool"]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert done.returncode != 0
+        assert "ProcSubset=pid" in done.stdout + done.stderr
 
 
 def test_processes_of_several_namespaces_share_a_queue(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from rich.text import Text
 from mpqueue._core import semaphore
 from mpqueue._model import sizing
 from mpqueue._util.display import human_time, item_name
-from mpqueue._util.linux import filesystem, has_nocow_flag
+from mpqueue._util.linux import boot_id, filesystem, has_nocow_flag
 from mpqueue._util.plural import count
 from mpqueue.cli.commands.doctor import blockage, space
 from mpqueue.cli.support import arguments, exit_codes, output, queues, render
@@ -302,7 +302,13 @@ def _history(view: Inspection) -> Iterator[Advice]:
         text = f"{count(torn, 'unflushed item', 'were')} incomplete after a crash and discarded"
         yield Advice("warning", "losses", text)
     control = view.source.control
-    if control is None:
+    if not boot_id():
+        text = (
+            "the queue cannot be opened, because /proc/sys/kernel/random/boot_id is unreadable; "
+            "mount all of /proc, or remove ProcSubset=pid from the systemd unit"
+        )
+        yield Advice("error", "blocked", text)
+    elif control is None:
         reason = view.control.reason if view.control is not None else "the control file is missing"
         text = f"the next open will run recovery: {reason}"
         yield Advice("ok", "recovery", text)

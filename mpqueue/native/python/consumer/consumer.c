@@ -530,15 +530,7 @@ static PyMethodDef consumer_methods[] = {
     {"ack_many", FAST(consumer_ack_many),
      "ack_many($self, /, items, *, durable=False)\n"
      "--\n\n"
-     "Ack several items, with at most one wait for the disk.\n\n"
-     "Args:\n"
-     "    items: An iterable of items reserved by this consumer, in any order.\n"
-     "    durable: If true, wait until the acks are on disk. See :meth:`Item.ack`.\n\n"
-     "Raises:\n"
-     "    StaleItem: An item's reservation has ended. The other items are still acked.\n"
-     "        Also raised, without acking anything, if an item belongs to another consumer.\n"
-     "    FlushFailed: The acks could not be written to disk.\n"
-     "    Closed: The consumer is closed."},
+     "Ack several items. See mpqueue.Consumer.ack_many()."},
     {"_redrive", consumer_redrive, METH_VARARGS,
      "Move one batch of dead letters, from the start of the given tuple, to the given queue.\n"
      "Returns the number moved, which is 0 if the first dead letter was corrupt."},
