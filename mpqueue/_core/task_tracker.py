@@ -501,8 +501,9 @@ class TaskTracker(FastTasks):
         same = self._by_value.get(id(value))
         if not same:
             raise ValueError(
-                f"task_done() was given a {type(value).__name__} that is not an unfinished item; "
-                "pass the object that get() returned, not a copy, and pass it only once"
+                f"task_done() was given a value of type {type(value).__name__} that is not an "
+                "unfinished item; pass the object that get() returned, not a copy, and pass it "
+                "only once"
             )
         delivery = choose(same, self._local.state, failed)
         same.remove(delivery)
