@@ -26,7 +26,7 @@ from mpqueue.forward.nats.receipt import (
     Receipt,
     find_displacement,
 )
-from mpqueue.forward.nats.rollback import Peak, find_sign
+from mpqueue.forward.nats.rollback import REASON, LastStored
 from mpqueue.forward.sink import (
     SinkOptions,
     SinkUnavailable,
@@ -63,6 +63,7 @@ class Checker(Connection):
         ends, replicas = self._running.track_restarts(before.replicas, saved.seq)
         baseline = await self._examine_storage(saved, seen, ends)
         last = await self._messages.last()
+        baseline = baseline._replace(last_stored=self._last_stored)
         found, receipt = await self._find_end(last, saved, seen)
         gaps = await self._find_older_gaps(last, found or NO_OFFSET, saved, seen) if last else []
         anchor = await read_anchor(self._messages, last, found, before.anchor, self._offset_read)
@@ -145,7 +146,8 @@ class Checker(Connection):
             message = last if last.seq == saved.seq else await self._messages.get(seq=saved.seq)
             offset = self._messages.own_offset(message)
             seen.displaced = find_displacement(saved, end, offset, self._state.last_seq)
-        seen.displaced = seen.displaced or await self._find_second_restore()
+        if not seen.displaced and await self._has_gone_back_in_time():
+            seen.displaced, seen.restored = REASON, True
         if seen.suspect and (seen.lost or seen.displaced):
             self._offset_read = False  # Check the subject as thoroughly as on a new connection.
         found, receipt = await self._follow_chain(last, saved, seen)
@@ -199,8 +201,7 @@ class Checker(Connection):
             seen.forbidden = retention.forbids_removal(self._settings, self._running.version)
         baseline = await self._examine_consumers(saved, seen, changed)
         first = self._state.first_seq
-        peak = Peak(*before.peak).after_check(saved, self._state.last_seq)
-        return baseline._replace(first_seq=first, lost=lost, limits=self._limits, peak=peak)
+        return baseline._replace(first_seq=first, lost=lost, limits=self._limits)
 
     async def _examine_consumers(self, saved: Receipt, seen: Evidence, changed: bool) -> Baseline:
         """Record in `seen` whether the stream's consumers received the newly removed messages."""
@@ -416,9 +417,13 @@ class Checker(Connection):
         state = await self._read_state()
         return bool(seq <= state.last_seq and state.messages < state.last_seq)
 
-    async def _find_second_restore(self) -> str:
-        """Return a phrase that says why a newer backup may have been restored, or ""."""
-        if self._settings["subjects"] != [self._subject]:
-            return ""
-        peak = Peak(*self._baselines[self._subject].peak)
-        return await find_sign(peak, self.receipt, self._state.last_seq, self._messages)
+    async def _has_gone_back_in_time(self) -> bool:
+        """Return whether only the time of the last message shows a restore. See `nats.rollback`."""
+        before = LastStored(*self._baselines[self._subject].last_stored)
+        seq = Receipt.unpack(self.receipt).seq
+        return (
+            self._settings["subjects"] == [self._subject]
+            and self._last_stored.precedes(before)
+            and 0 < seq <= self._state.last_seq
+            and not await self._messages.get(seq=seq)
+        )

@@ -7,6 +7,7 @@ any time, so the sink checks them both before and after it sends messages (`nats
 import asyncio
 import json
 from collections.abc import Sequence
+from datetime import datetime
 from functools import partial
 from time import monotonic
 from typing import Any
@@ -32,6 +33,7 @@ from mpqueue.forward.nats.receipt import (
     hash_settings,
     without_survivor,
 )
+from mpqueue.forward.nats.rollback import LastStored
 from mpqueue.forward.nats.rollout import Rollout
 from mpqueue.forward.nats.servers import Client, Servers, leader_of, parse_url
 from mpqueue.forward.nats.topology import Topology
@@ -131,6 +133,8 @@ class Connection(BaseSink):
         if self.receipt == NO_EVIDENCE:
             self._reordered = 0
         config, self._state = found.config, found.state
+        last_time = datetime.fromisoformat(raw["state"]["last_ts"]).timestamp()
+        self._last_stored = LastStored(self._created, max(0, last_time))
         check_numbers(self._stream, self._state)
         self._clustered = config.num_replicas > 1 or self._running.is_remote(found.cluster)
         cluster, self.unverified = found.cluster if self._clustered else None, evidence.UNVERIFIED

@@ -142,7 +142,7 @@ class Baseline(NamedTuple):
     missed: int = 0
     # The Unix time at which the stream's newest consumer was created, whatever its subject filter.
     newest_consumer: float = 0
-    peak: Sequence[int] = ()  # The fields of a `rollback.Peak`.
+    last_stored: Sequence[Any] = ()  # The fields of a `rollback.LastStored`.
 
     @property
     def findings(self) -> dict[str, Any]:

@@ -63,7 +63,7 @@ def classify(seen: Evidence) -> tuple[Verdict, str]:
     main = [(0 if each.reset else each.missed, each.name) for each in seen.consumers if each.main]
     missed, name = min(main, default=(0, ""))
     purged = seen.removed and missed and seen.uninterrupted
-    if seen.weak and not (seen.lost or seen.corrupt or purged):
+    if seen.weak and not (seen.lost or seen.corrupt or seen.restored or purged):
         return Verdict.CONSUMED, ""
     if not seen.drained and (fault := _find_fault(seen)):
         return Verdict.POSSIBLY_LOST, fault
@@ -150,6 +150,7 @@ class Evidence:
     # A phrase for error messages if the last confirmed message is no longer at its stream sequence
     # number, for example because the stream now ends before that number. Otherwise "".
     displaced: str = ""
+    restored: bool = False  # Whether the time of the stream's last message has gone back.
     replicas_in_doubt: bool = False  # Whether a replica may still use an old, unsafe setting.
     # Whether the stream's leader has every message, although the other replicas may lack some.
     leader_is_intact: bool = False

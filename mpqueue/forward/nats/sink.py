@@ -58,6 +58,7 @@ class NatsSubject(Checker):
         super().__init__(url, options)
         self._background = LoopThread()
         self._last: Offset = NO_OFFSET
+        self._time_is_saved = False  # Whether a write has saved its `LastStored` since the check.
 
     # ---- Blocking methods
 
@@ -98,12 +99,20 @@ class NatsSubject(Checker):
         self._last = found or NO_OFFSET
         self._confirmed, self._offset_read, self._in_doubt = found, True, False
         self._notes, self._saved_findings = json.dumps(self._baselines), {}
+        self._time_is_saved = False
         return found
 
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
         work = self._publish(batch[: GAP_SEARCH_LIMIT // 2])
-        return self._run(unless_server_gone(self._client, work, self._describe))
+        accepted = self._run(unless_server_gone(self._client, work, self._describe))
+        # Saving the time once between two checks is enough. Every backup that could hide a loss was
+        # made before the last rollback, and a check follows each rollback.
+        if not self._time_is_saved:
+            stored = self._last_stored
+            self._source.annotate(partial(consumers.amend, self._subject, last_stored=stored))
+            self._time_is_saved = True
+        return accepted
 
     def close(self) -> None:
         """Implement `Sink.close`."""
@@ -174,7 +183,7 @@ class NatsSubject(Checker):
             batch = batch[: len(batch) // 2]
         # Check before every batch, because a backup can be restored while this connection is open.
         is_lost = self._confirmed and self.receipt and not await self._confirmed_is_intact()
-        if is_lost or await self._find_second_restore():
+        if is_lost or await self._has_gone_back_in_time():
             raise SinkChanged("the sink no longer ends with the last item it confirmed")
         self._scanning = self._publisher.inventory.must_read
         # Send the last record separately, with a header stating that all earlier ones are stored.
@@ -202,6 +211,7 @@ class NatsSubject(Checker):
         fresh = sum(not ack.get("duplicate") for ack in acks)
         self._already_stored += len(acks) - fresh
         self._baselines[self._subject] = self._baselines[self._subject].after_send(fresh)
+        self._amend(last_stored=self._last_stored)
         self._last = self._confirmed = batch[len(acks) - 1].offset
         *earlier, seq = Receipt.unpack(self.receipt).seq, *(ack["seq"] for ack in acks)
         self.receipt = self._receipt_after(earlier, seq, self._last)

@@ -403,9 +403,43 @@ def test_a_newer_backup_of_a_dedicated_stream_does_not_hide_a_loss(
         forward_once(nats.url)
     restore_newer()
     if nats_version() < (2, 15):  # Later versions report a new stream, which needs no decision.
-        assert "a newer backup" in forward_once(nats.url, code=7)
+        assert "probably restored" in forward_once(nats.url, code=7)
     forward_once(nats.url, "--acked=resend")
     assert [each.body for each in nats.stored(q.uuid)] == [b"new", b"last"]
+
+
+@pytest.mark.extended
+@pytest.mark.each_value
+@pytest.mark.parametrize(
+    ("backed_up", "options"),
+    [(2, []), (9, []), (9, ["--allow-weak"])],
+    ids=["same-length", "longer", "allow-weak"],
+)
+def test_a_newer_backup_is_noticed_although_the_first_restore_was_not(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, backed_up: int, options: list[str]
+) -> None:
+    def stop_after_the_write() -> None:
+        if forwarder.sent:
+            raise KeyboardInterrupt
+
+    q = open_queue(retain=3600)
+    subject = f"mpq.spool.{q.uuid}"
+    nats.call(lambda js: js.add_stream(name="mpq", subjects=[subject], retention="workqueue"))
+    restore_older = take_snapshot(nats)
+    for _ in range(backed_up):
+        nats.call(lambda js: js.publish(subject, b"old"))
+    nats.call(lambda js: js.purge_stream("mpq"))
+    restore_newer = take_snapshot(nats)
+    restore_older()
+    q.put_many([b"1", b"2"])
+    forwarder = Forwarder(q, open_sink(nats.url, on_warning=print), on_warning=print)
+    with pytest.raises(KeyboardInterrupt):  # No check follows the write.
+        forwarder.run(once=True, heartbeat=stop_after_the_write)
+    restore_newer()
+    if nats_version() < (2, 15):  # Later versions report a new stream, which needs no decision.
+        assert "probably restored" in forward_once(nats.url, *options, code=7)
+    forward_once(nats.url, "--acked=resend")
+    assert stored_bodies(nats) == {b"1", b"2"}
 
 
 @pytest.mark.extended
