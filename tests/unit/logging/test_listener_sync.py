@@ -214,3 +214,17 @@ def test_a_failed_sync_repeats_nothing_for_a_handler_without_files(
         with QueueListener(q, *([logger] if route == "logger" else logger.handlers)):
             assert q.join(timeout=100)
     assert log.read_text().split() == mailed == ["0", "1", "2"]
+
+
+def test_a_listener_that_is_killed_before_its_sync_has_acked_nothing(
+    open_queue: OpenQueue, run_python: RunPython, tmp_path: Path
+) -> None:
+    _log(q := open_queue(), 3)
+    run_python(f"""
+import logging, os, mpqueue.logging
+handler = logging.FileHandler({str(tmp_path / "log")!r})
+os.fdatasync = lambda fd: os._exit(0) if fd == handler.stream.fileno() else os.fsync(fd)
+with mpqueue.logging.QueueListener({q.path!r}, handler):
+    pass
+""")
+    assert ((tmp_path / "log").read_text()[:2], len(q)) == ("0\n", 3)
