@@ -273,7 +273,8 @@ CONTROL = Layout(
     2816,
     "magic:Q version:I ring_entries:I uuid:16s meta_inode:Q meta_device:Q boot_id:40s hash_seed:Q "
     "segment_size:Q window_items:I max_members:I members_offset:Q ring_offset:Q window_offset:Q "
-    "attempts_offset:Q total_bytes:Q epoch:Q built_at:Q identity_hash:Q files_stamp:Q pad0:72s "
+    "attempts_offset:Q total_bytes:Q epoch:Q built_at:Q identity_hash:Q files_stamp:Q "
+    "mount_id:Q pad0:64s "
     "~owner:Q tail_select:Q tail:80s "
     "~poison_errno:i poison_stage:I sealed:I fault:I seq_high_water:Q config_number:Q "
     "oldest_generation:Q epoch_first_seq:Q epoch_previous_seq:Q futex_fallback:I "

@@ -2,11 +2,10 @@
 
 The control file describes the state of the queue only if it is "current", which means that:
 
-- It was built since the last boot, for this meta file and epoch.
+- It was built since the last boot and mount, for this meta file and epoch.
 - It has the newest format version and is not corrupt.
 - The queue has not been restored from a backup since the file was built.
-- No other file shows a later item. The control file is never synced, so it can lose its latest
-  changes without a reboot, as when a filesystem fails and is mounted again.
+- No other file shows a later item. This reveals a filesystem failure even if the mount is unknown.
 """
 
 import os
@@ -16,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from mpqueue import _native
 from mpqueue._model import layout
 from mpqueue._util import descriptors, linux
 from mpqueue._util.linux import boot_id
@@ -210,11 +210,23 @@ def _control_reason(raw: bytes, values: Mapping[str, Any], meta: Meta, path: Pat
         return "it was copied or restored"
     if values["epoch"] != meta.epoch:
         return "its epoch differs from the one in the file `meta`"
-    if values["boot_id"].rstrip(b"\0").decode("ascii", "replace") != boot_id():
-        return "it was built before the last boot"
+    if not is_same_boot(values, path):
+        return "it was built before the last boot or mount"
     if len(raw) < values["total_bytes"]:
         return "it is truncated"
     return ""
+
+
+def is_same_boot(values: Mapping[str, Any], meta: Path) -> bool:
+    """Return whether the control file with the header `values` was built since the last boot.
+
+    Mounting the filesystem again counts as a reboot. See mpq_control_is_same_boot().
+    """
+    if values["boot_id"].rstrip(b"\0").decode("ascii", "replace") != boot_id():
+        return False
+    with descriptors.closing(open_file(meta)) as file:
+        is_copy, now = os.fstat(file).st_ino != values["meta_inode"], _native.mount_id(file)
+    return is_copy or not now or values["mount_id"] in (0, now)
 
 
 def _files_changed(directory: Path, descriptor: int, recorded: int) -> bool:

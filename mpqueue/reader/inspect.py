@@ -156,7 +156,7 @@ class Inspection:
             control=trusted,
             liveness=Liveness(self.path),
             acks=self.acks,
-            loss_bounds=read_loss_bounds(self.control, self.meta),
+            loss_bounds=read_loss_bounds(self.path, self.control, self.meta),
         )
         if trusted is None and self.cursor is None and (start := start_after_detached(self.source)):
             self.acks.rely_on_marks(*start)

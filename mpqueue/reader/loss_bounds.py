@@ -9,11 +9,11 @@ A scan that finds less data reports the difference as missing. There are two cas
   only the flushed items must exist.
 """
 
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from mpqueue._model import layout
-from mpqueue._util.linux import boot_id
-from mpqueue.reader.control import Control, record_is_valid
+from mpqueue.reader.control import Control, is_same_boot, record_is_valid
 from mpqueue.reader.files import Meta, xxh64
 
 
@@ -55,7 +55,7 @@ class LossBounds(NamedTuple):
         return min((1 if earlier > window else earlier) + current, self.accepted - self.resolved)
 
 
-def read_loss_bounds(control: Control | None, meta: Meta) -> LossBounds:
+def read_loss_bounds(directory: Path, control: Control | None, meta: Meta) -> LossBounds:
     """Compute the `LossBounds` from the control file's valid tail and consumer records.
 
     If the file is missing, has an invalid header or belongs to another queue or epoch, return
@@ -64,7 +64,7 @@ def read_loss_bounds(control: Control | None, meta: Meta) -> LossBounds:
     if control is None or not _same_queue_and_epoch(control, meta):
         return LossBounds(0, 0, -1)
     values = layout.CONTROL.unpack(control.raw)
-    this_boot = values["boot_id"].rstrip(b"\0").decode("ascii", "replace") == boot_id()
+    this_boot = is_same_boot(values, directory / "meta")
     tails = _valid_copies(values["tail"], layout.TAIL)
     consumers = _valid_copies(values["consumer_record"], layout.CONSUMER_RECORD)
     accepted = max((tail["items"] for tail in tails), default=0)

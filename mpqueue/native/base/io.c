@@ -272,6 +272,11 @@ static uint64_t sys_ctime_ns(mpq_io *, int fd)
     return (uint64_t)now.st_ctim.tv_sec * NS + (uint64_t)now.st_ctim.tv_nsec;
 }
 
+static uint64_t sys_mount_id(mpq_io *, int fd)
+{
+    return mpq_mount_id(fd);
+}
+
 static int sys_statfs(mpq_io *, int fd, struct statfs *out)
 {
     return fstatfs(fd, out);
@@ -556,6 +561,7 @@ const struct mpq_io mpq_io_system = {
     .stat = sys_stat,
     .fstat = sys_fstat,
     .ctime_ns = sys_ctime_ns,
+    .mount_id = sys_mount_id,
     .statfs = sys_statfs,
     .chmod = sys_chmod,
     .no_cow = sys_no_cow,

@@ -43,6 +43,8 @@ struct mpq_io {
     /* Returns the file's ctime in ns since 1970, or 0 if unknown. Tests that simulate I/O leave
      * this function pointer NULL. */
     uint64_t (*ctime_ns)(mpq_io *io, int fd);
+    /* Returns mpq_mount_id(). Tests that simulate I/O may leave this function pointer NULL. */
+    uint64_t (*mount_id)(mpq_io *io, int fd);
     int (*statfs)(mpq_io *io, int fd, struct statfs *out);
     int (*chmod)(mpq_io *io, int fd, mode_t mode);
     /* Disables btrfs copy-on-write for new files in the directory `fd`. */

@@ -18,6 +18,18 @@
 #define MPQ_FS_IOC_SETFLAGS _IOW('f', 2, long)
 #define MPQ_FS_NOCOW_FL 0x00800000
 
+#define MPQ_BTRFS_MAGIC 0x9123683Eu
+#define MPQ_EXT4_MAGIC 0xEF53u
+#define MPQ_F2FS_MAGIC 0xF2F52010u
+#define MPQ_XFS_MAGIC 0x58465342u
+
+struct mpq_btrfs_info {
+    uint64_t max_id, num_devices;
+    uint8_t fsid[16];
+    uint8_t unused[992];
+};
+#define MPQ_BTRFS_IOC_FS_INFO _IOR(0x94, 31, struct mpq_btrfs_info)
+
 #define MPQ_STATX_TYPE 0x001u
 #define MPQ_STATX_MODE 0x002u
 #define MPQ_STATX_NLINK 0x004u

@@ -138,7 +138,6 @@ static const struct filesystem refused_types[] = {
     {0xBACBACBC, "vmhgfs"}, {0xAAD7AAEA, "panfs"},
 };
 
-#define BTRFS_MAGIC 0x9123683Eu
 #define OVERLAY_MAGIC 0x794C7630u
 
 int mpq_filesystem_unsupported(mpq_io *io, int fd, const char **name)
@@ -175,7 +174,7 @@ int mpq_filesystem_disable_cow(mpq_io *io, int dirfd)
      * underlying filesystem. Try to disable copy-on-write, and ignore a failure. */
     if ((uint32_t)fs.f_type == OVERLAY_MAGIC)
         (void)io->no_cow(io, dirfd);
-    return (uint32_t)fs.f_type == BTRFS_MAGIC ? io->no_cow(io, dirfd) : 0;
+    return (uint32_t)fs.f_type == MPQ_BTRFS_MAGIC ? io->no_cow(io, dirfd) : 0;
 }
 
 /* ---- memory */

@@ -616,12 +616,12 @@ struct mpq_control {
     /* A fingerprint of the meta and control files (mpq_files_stamp()), saved after each write to
      * meta, or 0 if unknown. If an open computes another value, the files are restored copies. */
     _Atomic uint64_t files_stamp;
-    uint8_t pad0[72];
+    uint64_t mount_id; /* mpq_mount_id() when the file was built, or 0 if unknown */
+    uint8_t pad0[64];
 
     /* `owner` is the header lock's owner word, which is 0 while the lock is free. Bit 0 is set if
      * there may be waiters, and the other bits are the holder's incarnation. `owner` and the tail
-     * share one 128-byte block, so that a claim transfers as few cache lines between cores as
-     * possible. */
+     * share one 128-byte block, so that a claim transfers few cache lines between cores. */
     alignas(MPQ_LINE) _Atomic uint64_t owner;
     _Atomic uint64_t tail_select;
     struct mpq_tail tail[2];

@@ -107,6 +107,11 @@ int mpq_pidfd_open(int pid);
 struct stat;
 /* Like fstat(), but omits the owner and the times. Reading the times slows the next write. */
 int mpq_fstat(int fd, struct stat *out);
+
+/* Returns a number that changes whenever the filesystem that contains `fd` is unmounted and mounted
+ * again. Bind mounts and other mount namespaces get the same number. Returns 0 if the number is
+ * unknown, because /sys is hidden or the filesystem is not ext4, XFS, F2FS or btrfs. */
+uint64_t mpq_mount_id(int fd);
 uint64_t mpq_xxh64(const void *data, size_t bytes, uint64_t seed);
 /* Copies data and returns its XXH64 hash, in one pass. The hash matches the copy even if the source
  * is being modified. */

@@ -135,6 +135,17 @@ static PyObject *module_has_value(PyObject *Py_UNUSED(module), PyObject *args)
     return PyBool_FromLong(found);
 }
 
+static PyObject *module_mount_id(PyObject *Py_UNUSED(module), PyObject *file)
+{
+    const int fd = PyObject_AsFileDescriptor(file);
+    if (fd < 0)
+        return nullptr;
+    PyThreadState *thread = PyEval_SaveThread();
+    const uint64_t id = mpq_mount_id(fd);
+    PyEval_RestoreThread(thread);
+    return PyLong_FromUnsignedLongLong(id);
+}
+
 static PyObject *module_file_status(PyObject *Py_UNUSED(module), PyObject *file)
 {
     const int fd = PyObject_AsFileDescriptor(file);
@@ -204,6 +215,8 @@ static PyMethodDef functions[] = {
     {"file_status", module_file_status, METH_O,
      "Return (st_dev, st_ino, st_nlink) for a descriptor.\n"
      "Unlike os.fstat(), this does not read the timestamps, which would slow the next write."},
+    {"mount_id", module_mount_id, METH_O,
+     "Return a number that changes when a descriptor's filesystem is mounted again, or 0."},
     {"xxh64", module_xxh64, METH_VARARGS,
      "Return the XXH64 hash of data, with an optional seed. The file format uses this hash."},
     {},

@@ -94,11 +94,6 @@ static mpq_status open_old_control(struct mpq_queue *queue, const struct mpq_met
     return status;
 }
 
-static bool is_same_boot(const struct mpq_control *head, const char *boot_id)
-{
-    return strncmp(head->boot_id, boot_id, sizeof head->boot_id) == 0;
-}
-
 mpq_status mpq_loss_bounds_read(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
                                 const char *boot_id, struct mpq_loss_bounds *bounds,
                                 struct mpq_error *error)
@@ -109,7 +104,7 @@ mpq_status mpq_loss_bounds_read(struct mpq_queue *queue, const struct mpq_meta_s
     mpq_status status = open_old_control(queue, meta, &head, &fd, error);
     if (fd < 0)
         return status;
-    read_records(&head, is_same_boot(&head, boot_id), bounds);
+    read_records(&head, mpq_control_is_same_boot(queue, &head, boot_id), bounds);
     queue->io->close(queue->io, fd);
     return MPQ_OK;
 }
@@ -131,7 +126,7 @@ mpq_status mpq_loss_bounds_load_acks(struct mpq_queue *queue, const struct mpq_m
             last = half;
     }
     const uint64_t bytes = (uint64_t)queue->window_words * sizeof *queue->window;
-    if (last != nullptr && is_same_boot(&head, boot_id) &&
+    if (last != nullptr && mpq_control_is_same_boot(queue, &head, boot_id) &&
         head.window_items == queue->initial_options.window_items &&
         mpq_io_read(queue->io, fd, (uint8_t *)queue->window, bytes, head.window_offset) == 0) {
         struct mpq_window_word *word =

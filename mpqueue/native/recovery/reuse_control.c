@@ -5,10 +5,11 @@
  * queue and this boot, its checksums are valid, and neither the segments nor the cursor file show
  * an item beyond its tail.
  *
- * A current control file means that the machine has not rebooted, so no write was lost and the
- * segments need no scan. rebuild_control.c creates a new control file if the old one is not
- * current. It also does so if the queue is poisoned, was restored from a copy, or has an intent
- * record from an interrupted rebuild (see interrupted_rebuild.c).
+ * A current control file means that the machine has not rebooted and the filesystem has stayed
+ * mounted, so no write was lost and the segments need no scan. rebuild_control.c creates a new
+ * control file if the old one is not current. It also does so if the queue is poisoned, was
+ * restored from a copy, or has an intent record from an interrupted rebuild (see
+ * interrupted_rebuild.c).
  *
  * I1. The result of recovery is durable before any process joins the queue. */
 #include "recovery/reuse_control.h"
@@ -57,7 +58,7 @@ static bool identity_matches(const struct mpq_queue *queue, const struct mpq_met
     return mpq_control_has_identity(head, MPQ_FORMAT_VERSION, meta->uuid) &&
            head->meta_inode == queue->meta_inode && head->meta_device == queue->meta_device &&
            meta->inode == queue->meta_inode && meta->device == queue->meta_device &&
-           strncmp(head->boot_id, boot_id, sizeof head->boot_id) == 0 &&
+           mpq_control_is_same_boot(queue, head, boot_id) &&
            head->total_bytes == mpq_control_bytes(&meta->options) &&
            head->total_bytes <= file_bytes && head->ring_entries == MPQ_RING &&
            head->epoch == meta->epoch && !mpq_meta_is_unopened_backup(meta);

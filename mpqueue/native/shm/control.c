@@ -91,6 +91,24 @@ static void attach(struct mpq_queue *queue, struct mpq_control *control, uint64_
     queue->identity = control->identity_hash;
 }
 
+static uint64_t mount_id(const struct mpq_queue *queue)
+{
+    mpq_io *io = queue->io;
+    return io->mount_id != nullptr ? io->mount_id(io, mpq_dir_fd(queue)) : 0;
+}
+
+bool mpq_control_is_same_boot(const struct mpq_queue *queue, const struct mpq_control *head,
+                              const char *boot_id)
+{
+    if (strncmp(head->boot_id, boot_id, sizeof head->boot_id) != 0)
+        return false;
+    /* A copy of the queue has another inode, and is often on another filesystem. */
+    if (head->mount_id == 0 || head->meta_inode != queue->meta_inode)
+        return true;
+    const uint64_t now = mount_id(queue);
+    return now == 0 || now == head->mount_id;
+}
+
 static void init_header(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
                         const char *boot_id, struct mpq_control *head)
 {
@@ -116,6 +134,7 @@ static void init_header(struct mpq_queue *queue, const struct mpq_meta_slot *met
     head->epoch = meta->epoch;
     head->built_at = queue->io->wall_ns(queue->io);
     head->identity_hash = mpq_xxh64(head, offsetof(struct mpq_control, identity_hash), 0);
+    head->mount_id = mount_id(queue);
     mpq_config_store(head, options);
 }
 

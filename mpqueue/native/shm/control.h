@@ -46,6 +46,11 @@ uint64_t mpq_control_bytes(const struct mpq_options *options);
 mpq_status mpq_control_create(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
                               const char *boot_id, bool in_memory, struct mpq_error *error);
 
+/* Returns true if the control file with the header `head` was built since the last boot. Mounting
+ * its filesystem again counts as a reboot, because unsynced changes may have been lost then too. */
+bool mpq_control_is_same_boot(const struct mpq_queue *queue, const struct mpq_control *head,
+                              const char *boot_id);
+
 /* Returns true if the existing control file can be overwritten in place. A control block that is
  * built in memory can then be installed even if the disk is full. */
 bool mpq_control_can_overwrite(struct mpq_queue *queue);

@@ -592,6 +592,7 @@ void shadow_start(struct shadow *s, const char *root, uint64_t seed)
     s->io.lock = shadow_lock;
     s->io.locked = shadow_locked;
     s->io.boot_id = shadow_boot_id;
+    s->io.mount_id = nullptr;
     s->io.random = shadow_random_bytes;
     s->io.alloc = shadow_alloc;
     s->io.free = shadow_free;
