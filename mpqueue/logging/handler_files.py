@@ -8,6 +8,7 @@ import dis
 import fcntl
 import functools
 import gc
+import inspect
 import io
 import os
 import sys
@@ -23,7 +24,9 @@ from types import (
     MethodType,
     ModuleType,
 )
-from typing import Any, NamedTuple
+from typing import Any
+
+from mpqueue._util import linux
 
 FILE_TYPES = io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO
 _LEAVES = str, bytes, int, float, type(None), type, FunctionType, ModuleType
@@ -34,15 +37,6 @@ _CALL_DEPTH = 3  # A method can call a function, which can call another one.
 _SAMPLE = 32  # A container is skipped if this many elements at each of its ends have no file.
 
 
-class Files(NamedTuple):
-    """The files that a handler may write. A file can be listed more than once."""
-
-    objects: list[Any]  # The file objects.
-    # Those of `objects` that are variables themselves. The others belong to another object, so only
-    # that object may flush them.
-    direct: list[Any]
-
-
 def is_custom(handler: object) -> bool:
     """Return whether `handler` may write to other files than its `stream`."""
     module = type(handler).__module__
@@ -51,26 +45,41 @@ def is_custom(handler: object) -> bool:
     return not isinstance(getattr(handler, "stream", None), (*FILE_TYPES, io.StringIO, type(None)))
 
 
-def files_of(handler: object) -> Files:
-    """Return the files that are, or are inside, the variables of a handler."""
+def files_of(handler: object) -> list[Any]:
+    """Return the file objects that are, or are inside, a handler's variables, with repetitions."""
     classes = (each for each in type(handler).__mro__ if not _is_library(each.__module__))
     shared = (value for each in classes for value in _attributes(each))
     variables = list(_with_used_variables([*_attributes(handler), *shared]))
     if any(each is os.write or each is os.writev for each in variables):
-        variables += [_as_file(each) for each in variables if type(each) is int]
-    direct = [each for each in variables if issubclass(type(each), FILE_TYPES)]
+        # Any integer may be the descriptor. Syncing an unrelated file is harmless.
+        numbers = {1, 2, *(each for each in variables if type(each) is int)}
+        variables += map(_as_file, numbers)
     # The console of a rich.logging.RichHandler can look up sys.stdout for each write.
     console_file = getattr(getattr(handler, "console", None), "file", None)
     others = (each for each in (console_file, *variables) if each is not handler)
-    return Files([file for each in others for file in _files_in(each, _DEPTH)], direct)
+    return [file for each in others for file in _files_in(each, _DEPTH)]
+
+
+def is_own(handler: object, file: object) -> bool:
+    """Return whether `file` is an attribute of `handler` itself, so that it is safe to flush.
+
+    Other code may be in the middle of a line in any other file.
+    """
+    return any(each is file for each in _attributes(handler))
 
 
 def _as_file(number: int) -> io.FileIO | None:
     """Return a file object that borrows the descriptor `number`, if that is open for writing."""
     with suppress(OSError, ValueError, OverflowError):
         if fcntl.fcntl(number, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY:
-            return io.FileIO(number, "w", closefd=False)
+            return _borrow(number, linux.descriptor_path(number), os.fstat(number).st_ino)
     return None
+
+
+@functools.lru_cache(maxsize=256)
+def _borrow(number: int, path: str, inode: int) -> io.FileIO:
+    """Return the same object for the same file, because a new object means that a file is new."""
+    return io.FileIO(number, "w", closefd=False)
 
 
 def _with_used_variables(values: list[Any]) -> Iterator[Any]:
@@ -93,7 +102,8 @@ def _used_by(value: Any) -> list[Any]:
         return [value.func, *value.args, *value.keywords.values()]
     if kind is BuiltinMethodType:
         return [value.__self__]
-    return gc.get_referents(value) if kind in (MethodType, staticmethod, classmethod) else []
+    is_wrapper = kind in (MethodType, staticmethod, classmethod, property)
+    return gc.get_referents(value) if is_wrapper else []
 
 
 def _is_library(module: object) -> bool:
@@ -107,10 +117,9 @@ def _variables_of(function: FunctionType) -> list[Any]:
     found += gc.get_referents(*function.__closure__ or ())
     for name, *attributes in _global_names(function.__code__):
         value = function.__globals__.get(name, print if name == "print" else None)
-        for attribute in attributes:
-            if type(value) is ModuleType:
-                value = vars(value).get(attribute)
         found.append(value)
+        for attribute in attributes:
+            found.append(value := inspect.getattr_static(value, attribute, None))
     return found
 
 

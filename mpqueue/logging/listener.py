@@ -595,7 +595,7 @@ class QueueListener(logging.handlers.QueueListener):
             self._repeat_unsynced(error)
 
     def _repeat_unsynced(self, error: OSError) -> None:
-        """After a failed sync, pass the unacked records again to the handlers that write files."""
+        """After a failed sync, pass the unacked records again to handlers that may write files."""
         text = f"cannot sync a log file, so its latest records will be written again: {error}"
         records.print_to_stderr(records.notice(logging.ERROR, text))
         for write in self._unsettled.values():

@@ -337,13 +337,13 @@ class Output:
         """Have the listener sync the handler's files, if it has any, before the next ack."""
         watch = self.watch
         if watch.is_durable and watch.unsynced.add_handler(self.handler, self._is_custom):
-            self.note_file_writer()
+            self._note_file_writer()
 
-    def note_file_writer(self) -> None:
+    def _note_file_writer(self) -> None:
         """Have a failed sync repeat the records of this handler and of those that called it."""
         self.watch.file_writers.add(self.name)
         if self._caller is not None:
-            self._caller.note_file_writer()
+            self._caller._note_file_writer()
 
 
 def current() -> Output | None:
@@ -351,15 +351,10 @@ def current() -> Output | None:
     return watch.output if (watch := listeners.get(threading.get_ident())) else None
 
 
-def note_file_change() -> UnsyncedFiles | None:
-    """Note that the handler that is running in this thread changes a file.
-
-    Return its listener's files to sync, or None unless a listener that syncs is calling a handler.
-    """
-    if (output := current()) is None or not output.watch.is_durable:
-        return None
-    output.note_file_writer()
-    return output.watch.unsynced
+def unsynced_files() -> UnsyncedFiles | None:
+    """Return the files to sync if a listener that syncs is calling a handler in this thread."""
+    watch = listeners.get(threading.get_ident())
+    return watch.unsynced if watch and watch.output and watch.is_durable else None
 
 
 @functools.cache
@@ -373,10 +368,8 @@ def watch_opened_files() -> None:
     events, running, thread_id = AUDIT_EVENTS, listeners, threading.get_ident
 
     def audit(event: str, args: tuple[Any, ...]) -> None:
-        if event in events and thread_id() in running:
-            only_reads = event == "open" and args[2] & os.O_ACCMODE == os.O_RDONLY
-            if not only_reads and (unsynced := note_file_change()):
-                unsynced.audit(event, args)
+        if event in events and thread_id() in running and (unsynced := unsynced_files()):
+            unsynced.audit(event, args)
 
     sys.addaudithook(audit)
 

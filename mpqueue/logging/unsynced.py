@@ -39,7 +39,7 @@ class UnsyncedFiles:
         self._held: list[tuple[Any, int]] = []
         self._searched: set[int] = set()  # The id() of each custom handler that has been searched.
         self._search_at = 0.0  # When `_searched` expires, unless a sync clears it earlier.
-        self._buffered: list[Any] = []  # The found files that are variables of a handler itself.
+        self._buffered: list[Any] = []  # The found files that are attributes of a handler itself.
         self._found: dict[str, Any] = {}  # The file objects of those handlers, by their paths.
         # Each path that a handler has opened or created, and whether it may contain acked records.
         self._paths: dict[str, bool] = {}
@@ -51,26 +51,18 @@ class UnsyncedFiles:
         self.pending = False  # Whether sync() has a file to sync.
 
     def add_handler(self, handler: Any, is_custom: bool) -> bool:
-        """Record that `handler` has written a record, and return whether a file of it was found.
-
-        A custom handler is searched only once per batch, so its later calls can return False.
-        """
+        """Record that `handler` has written a record. Return whether it may have written a file."""
         stream = getattr(handler, "stream", None)
         has_file = stream is not None and self.add_stream(stream)
         if is_custom and id(handler) not in self._searched:
             self._searched.add(id(handler))
-            has_file |= self._add_files(handler_files.files_of(handler))
-        return has_file
-
-    def _add_files(self, files: handler_files.Files) -> bool:
-        has_file = False
-        for file in files.objects:
-            if (descriptor := _regular_descriptor(file)) is not None and file.writable():
-                self._found[linux.descriptor_path(descriptor)] = file
-                self.pending = has_file = True
-                if any(each is file for each in files.direct):
-                    self._buffered.append(file)
-        return has_file
+            for file in handler_files.files_of(handler):
+                if (descriptor := _regular_descriptor(file)) is not None and file.writable():
+                    with suppress(FileNotFoundError):  # Another thread has closed the file.
+                        self._found[linux.descriptor_path(descriptor)], self.pending = file, True
+                    if handler_files.is_own(handler, file):
+                        self._buffered.append(file)
+        return has_file or is_custom  # The search cannot find every file of a custom handler.
 
     def add_stream(self, stream: Any) -> bool:
         """Record that a handler has written to `stream`. Return whether that is a regular file."""
@@ -100,11 +92,13 @@ class UnsyncedFiles:
             self._error = error
 
     def audit(self, event: str, args: tuple[Any, ...]) -> None:
-        """Process one of AUDIT_EVENTS, which precedes an operation that changes a file.
+        """Process one of AUDIT_EVENTS, which precedes a handler's file operation.
 
         Raises:
             OSError: A sync that must precede the operation has failed.
         """
+        if event == "open" and args[2] & os.O_ACCMODE == os.O_RDONLY:
+            return
         if not (path := _absolute(args[0])):
             return
         if event in ("os.rename", "os.link"):
@@ -155,7 +149,7 @@ class UnsyncedFiles:
 
     def _sync_found(self, path: str, file: Any) -> None:
         """Sync a file that was found in a handler's variables, unless it is unchanged."""
-        with suppress(ValueError):  # Another thread may close the file.
+        try:
             status = os.fstat(file.fileno())
             version = status.st_ino, status.st_size, status.st_mtime_ns
             is_stream = id(file) in self._streams
@@ -163,6 +157,10 @@ class UnsyncedFiles:
                 _sync_descriptor(file.fileno(), path)
                 self._sync_name(file, path)
                 _remember(self._versions, path, version)
+        except (ValueError, OSError) as error:
+            if isinstance(error, OSError) and error.errno != errno.EBADF:
+                raise
+            _sync_paths({path})  # Another thread has closed the file.
 
     def _sync_streams(self) -> None:
         try:

@@ -27,7 +27,7 @@ from mpqueue.logging.output import (
     check_result,
     current,
     listeners,
-    note_file_change,
+    unsynced_files,
     watch_opened_files,
 )
 
@@ -340,7 +340,7 @@ def _call(handler: Any, name: str, method: Callable[..., Any], *args: Any, **kwa
 def _flush_stream(handler: Any, name: str, flush: Any, *args: Any, **kwargs: Any) -> Any:
     """Call `flush`, and record the stream, because another handler may call emit() directly."""
     result = check_result(handler, name, flush(*args, **kwargs))
-    if unsynced := note_file_change():
+    if unsynced := unsynced_files():
         unsynced.add_stream(getattr(handler, "stream", None))
     return result
 
@@ -356,7 +356,7 @@ def _rotate(handler: Any, name: str, method: Any, *args: Any, **kwargs: Any) -> 
     standard = len(args) == 2 and not kwargs  # A subclass may define an unrelated rotate().
     if not (standard and current()):
         return method(*args, **kwargs)
-    if (unsynced := note_file_change()) is None:
+    if (unsynced := unsynced_files()) is None:
         return files.rotate(method, *args)
     unsynced.add_path(args[1])  # A child process may write it, without an audit event.
     if has_rotator := getattr(handler, "rotator", None):

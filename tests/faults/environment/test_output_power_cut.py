@@ -94,17 +94,17 @@ class Global(logging.Handler):
         write_line(record.getMessage())
 
 def write_line(text):
-    FILE.write(text)
+    print(text, file=Config.file, flush=True)
 
 class Printing(logging.Handler):
     def emit(self, record):
-        print(record.getMessage())
+        print(record.getMessage(), flush=True)
 
 def closure(file):
-    return Custom(lambda h, r: file.write(r.getMessage()))
+    return Custom(lambda h, r: (file.write(r.getMessage()), file.flush()))
 
 def call(handler, record):
-    handler.file(record.getMessage())
+    handler.file(record.getMessage() + os.linesep)
 
 def write_descriptor(handler, record):
     os.write(handler.file, record.getMessage().encode())
@@ -112,7 +112,9 @@ def write_descriptor(handler, record):
 def write_to_last(handler, record):
     print(record.getMessage(), file=list(handler.file)[-1], flush=True)
 
-FILE = open("out-global", "a")
+class Config:
+    file = open("out-global", "a")
+
 sys.stdout = open("out-printed", "a")
 inner = logging.FileHandler("out")
 with mpqueue.logging.QueueListener(sys.argv[1], eval(sys.argv[2])):
@@ -132,8 +134,8 @@ HANDLERS = {
     "global": "Global()",
     "print": "Printing()",
     "closure": "closure(open('out', 'a'))",
-    "bound-method": "Custom(call, open('out', 'a').write)",
-    "partial": "Custom(call, functools.partial(print, file=open('out', 'a')))",
+    "bound-method": "Custom(call, open('out', 'a', buffering=1).write)",
+    "partial": "Custom(call, functools.partial(print, file=open('out', 'a', buffering=1)))",
     "descriptor": "Custom(write_descriptor, os.open('out', os.O_WRONLY))",
     "set": "Custom(write_to_last, {open('out', 'a')})",
     "long-deque": "Custom(write_to_last, collections.deque([None] * 99 + [open('out', 'a')]))",

@@ -3,6 +3,7 @@
 import errno
 import fcntl
 import gzip
+import io
 import logging
 import os
 import threading
@@ -189,10 +190,6 @@ def test_records_are_written_again_after_a_failed_sync(
 def test_a_failed_sync_repeats_nothing_for_a_handler_without_files(
     open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, route: str
 ) -> None:
-    class Mail(logging.Handler):
-        def emit(self, record: logging.LogRecord) -> None:
-            mailed.append(record.getMessage())
-
     class Buffer(BufferingHandler):
         def flush(self) -> None:
             if text := " ".join(each.getMessage() for each in self.buffer):
@@ -204,16 +201,16 @@ def test_a_failed_sync_repeats_nothing_for_a_handler_without_files(
             os.ftruncate(fd, 0)
             raise OSError(errno.EDQUOT, "failed")
 
-    q, log, mailed, failures = open_queue(), tmp_path / "log", list[str](), iter([True] * 3)
+    q, log, mail, failures = open_queue(), tmp_path / "log", io.StringIO(), iter([True] * 3)
     _log(q, 3)
     monkeypatch.setattr(listener, "PAUSE_MAX_S", 0.0)
     monkeypatch.setattr(os, "fdatasync", fail_three_times)
     with closing(logging.FileHandler(log)) as file:
         file.name, logger = "file", logging.Logger("both")
-        logger.handlers = [Mail(), Buffer(100) if route == "buffer" else file]
+        logger.handlers = [logging.StreamHandler(mail), Buffer(100) if route == "buffer" else file]
         with QueueListener(q, *([logger] if route == "logger" else logger.handlers)):
             assert q.join(timeout=100)
-    assert log.read_text().split() == mailed == ["0", "1", "2"]
+    assert log.read_text().split() == mail.getvalue().split() == ["0", "1", "2"]
 
 
 def test_a_listener_that_is_killed_before_its_sync_has_acked_nothing(
@@ -228,3 +225,41 @@ with mpqueue.logging.QueueListener({q.path!r}, handler):
     pass
 """)
     assert ((tmp_path / "log").read_text()[:2], len(q)) == ("0\n", 3)
+
+
+def test_a_failed_sync_repeats_the_records_of_a_handler_whose_file_is_unknown(
+    open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Bridge(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            print("bridged", file=logging.getHandlerByName("file").stream, flush=True)
+
+    def fail_once(fd: int) -> None:
+        if os.path.samestat(os.fstat(fd), log.stat()) and next(failures, False):
+            os.ftruncate(fd, 0)
+            raise OSError(errno.EIO, "failed")
+
+    q, log, failures = open_queue(), tmp_path / "log", iter([True])
+    _log(q, 1)
+    monkeypatch.setattr(listener, "PAUSE_MAX_S", 0.0)
+    monkeypatch.setattr(os, "fdatasync", fail_once)
+    with closing(logging.FileHandler(log)) as file:
+        file.name = "file"
+        with QueueListener(q, file, Bridge()):
+            assert q.join(timeout=100)
+    assert log.read_text().split() == ["0", "bridged"]
+
+
+def test_a_shared_file_is_not_flushed_in_the_middle_of_a_line(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    class Sharing(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            print(record.getMessage(), file=shared, flush=True)
+            shared.write("another thread's half line")
+
+    _log(q := open_queue(), 1)
+    with open(log := tmp_path / "log", "w") as shared:
+        with QueueListener(q, Sharing()):
+            pass
+        assert (len(q), log.read_text()) == (0, "0\n")
