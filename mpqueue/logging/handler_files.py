@@ -31,6 +31,7 @@ from mpqueue._util import linux
 FILE_TYPES = io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO
 _LEAVES = str, bytes, int, float, type(None), type, FunctionType, ModuleType
 _CONTAINERS = list, tuple, dict, deque, set, frozenset
+_WRAPPERS = MethodType, staticmethod, classmethod, property, type(functools.cache(len))
 _STANDARD_MODULES = "logging", "logging.handlers"
 _DEPTH = 2  # This is enough for `variable.files[0]` and `variable[name].stream`.
 _CALL_DEPTH = 3  # A method can call a function, which can call another one.
@@ -102,8 +103,8 @@ def _used_by(value: Any) -> list[Any]:
         return [value.func, *value.args, *value.keywords.values()]
     if kind is BuiltinMethodType:
         return [value.__self__]
-    is_wrapper = kind in (MethodType, staticmethod, classmethod, property)
-    return gc.get_referents(value) if is_wrapper else []
+    # A cache refers to every result, and ends with its function.
+    return gc.get_referents(value)[-_SAMPLE:] if kind in _WRAPPERS else []
 
 
 def _is_library(module: object) -> bool:

@@ -104,10 +104,14 @@ class Write:
         return any(call.reached_destination() for call in calls) if calls else self.accepted
 
     def undo(self, names: set[str]) -> None:
-        """Mark this call and the calls that it made as not done, if they are of a named handler."""
-        if self.name.removesuffix("+") in names:
+        """Mark the calls of the named handlers as not done, and also every call that made others.
+
+        Repeating a caller skips those of its calls that are still done.
+        """
+        calls = self.calls + self.earlier
+        if calls or self.name.removesuffix("+") in names:
             self.done = False
-        for call in self.calls + self.earlier:
+        for call in calls:
             call.undo(names)
 
     def dump(self) -> list[Any]:
@@ -156,7 +160,6 @@ class Output:
         self.backlog = deque[Write]()
         self.errors: list[BaseException] = []  # The errors of the latest call of the handler.
         self.running = False
-        self._caller: Output | None = None  # While `running`, the handler that called this one.
         # True during a recursive call, in which this handler calls itself or one of its callers.
         self.nested = False
         # The number of failed retries of the oldest unwritten record, and the monotonic time of its
@@ -266,7 +269,6 @@ class Output:
         """
         watch, outer = self.watch, self.watch.output
         watch.output, self.write, self.errors, self.running = self, write, [], True
-        self._caller = outer
         try:
             if outer is None:
                 watch.refresh()
@@ -276,7 +278,7 @@ class Output:
             with contextlib.suppress(Exception):  # handleError() may be missing, or may raise.
                 self.handler.handleError(write.record)
         finally:
-            watch.output, self.running, self._caller = outer, False, None
+            watch.output, self.running = outer, False
             if outer is None:
                 watch.end_call()
         return not self.errors
@@ -337,13 +339,7 @@ class Output:
         """Have the listener sync the handler's files, if it has any, before the next ack."""
         watch = self.watch
         if watch.is_durable and watch.unsynced.add_handler(self.handler, self._is_custom):
-            self._note_file_writer()
-
-    def _note_file_writer(self) -> None:
-        """Have a failed sync repeat the records of this handler and of those that called it."""
-        self.watch.file_writers.add(self.name)
-        if self._caller is not None:
-            self._caller._note_file_writer()
+            watch.file_writers.add(self.name)
 
 
 def current() -> Output | None:

@@ -34,8 +34,7 @@ class Watch:
         self.output: Output | None = None  # The Output of the handler that is being called, if any.
         self.finished: list[Delivery] = []
         self.unsynced = UnsyncedFiles()
-        # The `Output.name` of each handler that may write a file, itself or through another one.
-        self.file_writers: set[str] = set()
+        self.file_writers: set[str] = set()  # The `Output.name` of handlers that may write files.
         self.is_durable = True  # Whether written files are added to `unsynced`.
         self.adopted: dict[int, Wrapped] = {}  # The handlers created during the current write.
         self._watched = weakref.WeakValueDictionary[int, Wrapped]()

@@ -109,6 +109,14 @@ def call(handler, record):
 def write_descriptor(handler, record):
     os.write(handler.file, record.getMessage().encode())
 
+@functools.cache
+def cached_file():
+    return open("out", "a")
+
+def write_to_cached(handler, record):
+    print(record.getMessage(), file=cached_file(), flush=True)
+    time.sleep(0.002)
+
 def write_to_last(handler, record):
     print(record.getMessage(), file=list(handler.file)[-1], flush=True)
 
@@ -137,6 +145,7 @@ HANDLERS = {
     "bound-method": "Custom(call, open('out', 'a', buffering=1).write)",
     "partial": "Custom(call, functools.partial(print, file=open('out', 'a', buffering=1)))",
     "descriptor": "Custom(write_descriptor, os.open('out', os.O_WRONLY))",
+    "cached": "Custom(write_to_cached)",
     "set": "Custom(write_to_last, {open('out', 'a')})",
     "long-deque": "Custom(write_to_last, collections.deque([None] * 99 + [open('out', 'a')]))",
 }

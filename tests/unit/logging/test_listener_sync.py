@@ -42,6 +42,19 @@ def _record_syncs(q: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch, logs: Path)
     return synced
 
 
+def _fail_syncs(monkeypatch: pytest.MonkeyPatch, log: Path, times: int) -> None:
+    """Make the first syncs of `log` fail and discard its contents."""
+
+    def sync(fd: int) -> None:
+        if log.exists() and os.path.samestat(os.fstat(fd), log.stat()) and next(failures, False):
+            os.ftruncate(fd, 0)
+            raise OSError(errno.EIO, "failed")
+
+    failures = iter([True] * times)
+    monkeypatch.setattr(listener, "PAUSE_MAX_S", 0.0)
+    monkeypatch.setattr(os, "fdatasync", sync)
+
+
 def _compress(source: str, dest: str) -> None:
     Path(dest).write_bytes(gzip.compress(Path(source).read_bytes()))
     os.remove(source)
@@ -196,15 +209,9 @@ def test_a_failed_sync_repeats_nothing_for_a_handler_without_files(
                 logging.getHandlerByName("file").handle(logging.makeLogRecord({"msg": text}))
             self.buffer.clear()
 
-    def fail_three_times(fd: int) -> None:
-        if os.path.samestat(os.fstat(fd), log.stat()) and next(failures, False):
-            os.ftruncate(fd, 0)
-            raise OSError(errno.EDQUOT, "failed")
-
-    q, log, mail, failures = open_queue(), tmp_path / "log", io.StringIO(), iter([True] * 3)
+    q, log, mail = open_queue(), tmp_path / "log", io.StringIO()
     _log(q, 3)
-    monkeypatch.setattr(listener, "PAUSE_MAX_S", 0.0)
-    monkeypatch.setattr(os, "fdatasync", fail_three_times)
+    _fail_syncs(monkeypatch, log, 3)
     with closing(logging.FileHandler(log)) as file:
         file.name, logger = "file", logging.Logger("both")
         logger.handlers = [logging.StreamHandler(mail), Buffer(100) if route == "buffer" else file]
@@ -234,15 +241,9 @@ def test_a_failed_sync_repeats_the_records_of_a_handler_whose_file_is_unknown(
         def emit(self, record: logging.LogRecord) -> None:
             print("bridged", file=logging.getHandlerByName("file").stream, flush=True)
 
-    def fail_once(fd: int) -> None:
-        if os.path.samestat(os.fstat(fd), log.stat()) and next(failures, False):
-            os.ftruncate(fd, 0)
-            raise OSError(errno.EIO, "failed")
-
-    q, log, failures = open_queue(), tmp_path / "log", iter([True])
+    q, log = open_queue(), tmp_path / "log"
     _log(q, 1)
-    monkeypatch.setattr(listener, "PAUSE_MAX_S", 0.0)
-    monkeypatch.setattr(os, "fdatasync", fail_once)
+    _fail_syncs(monkeypatch, log, 1)
     with closing(logging.FileHandler(log)) as file:
         file.name = "file"
         with QueueListener(q, file, Bridge()):
@@ -263,3 +264,20 @@ def test_a_shared_file_is_not_flushed_in_the_middle_of_a_line(
         with QueueListener(q, Sharing()):
             pass
         assert (len(q), log.read_text()) == (0, "0\n")
+
+
+def test_a_failed_sync_repeats_the_record_of_a_handler_that_was_added_during_the_write(
+    open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def add_handler(record: logging.LogRecord) -> bool:
+        logger.handlers[1:] = logger.handlers[1:] or [logging.FileHandler(log)]
+        return True
+
+    q, log, logger = open_queue(), tmp_path / "log", logging.Logger("late")
+    _log(q, 1)
+    _fail_syncs(monkeypatch, log, 1)
+    logger.handlers, logger.filters = [logging.NullHandler()], [add_handler]
+    with QueueListener(q, logger):
+        assert q.join(timeout=100)
+    logger.handlers[1].close()
+    assert log.read_text() == "0\n"
