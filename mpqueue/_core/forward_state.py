@@ -286,6 +286,11 @@ class StateFile:
             self._pending.append(_departures_entry(departures))
             self.departures = departures
 
+    @property
+    def is_saved(self) -> bool:
+        """False if a full disk has kept `save()` from writing a change."""
+        return not self._unsaved
+
     def annotate(self, notes: str) -> None:
         """Set `notes`, the text in which the sink keeps extra data for detecting a loss.
 

@@ -747,10 +747,11 @@ class Prober:
             self._removed_unread[key] = records
         return not self._run.strict
 
-    def _annotate(self, change: Callable[[str], str]) -> None:
+    def _annotate(self, change: Callable[[str], str]) -> bool:
         self._file.annotate(change(self._file.notes))
         self._file.save(self._file.state)
         self._file.sync()
+        return self._file.is_saved
 
     def _load_omissions(self) -> Omissions | None:
         """Return the sink's list of lost and dead-lettered items, or None if it keeps none."""

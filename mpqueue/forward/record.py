@@ -147,10 +147,11 @@ class Source(NamedTuple):
     If so, the sink can have records after `confirmed` that `sent()` does not list. For example,
     this queue was restored from a backup, and the original queue kept sending after the backup.
     """
-    annotate: Callable[[Callable[[str], str]], object] = lambda change: None
+    annotate: Callable[[Callable[[str], str]], bool] = lambda change: True
     """For the built-in sinks only. A function that replaces the saved text `notes` with
     `change(notes)` and syncs the state file at once. A sink uses it so that the data that it has
-    gathered for detecting a loss survives an interrupted check."""
+    gathered for detecting a loss survives an interrupted check. It returns False if the disk is
+    too full to save the text."""
     write_off: Callable[[int], bool] = lambda records: False
     """For the built-in sinks only. A function that asks the forwarder to count records as lost.
 

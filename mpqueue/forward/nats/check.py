@@ -12,7 +12,7 @@ from typing import Any
 
 from mpqueue._model.forwarding.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
-from mpqueue.forward.nats import consumers, evidence, marker, retention
+from mpqueue.forward.nats import consumers, evidence, marker, retention, rollback
 from mpqueue.forward.nats.chain import end_of_chain
 from mpqueue.forward.nats.connection import Connection
 from mpqueue.forward.nats.consumers import Baseline
@@ -26,7 +26,6 @@ from mpqueue.forward.nats.receipt import (
     Receipt,
     find_displacement,
 )
-from mpqueue.forward.nats.rollback import REASON, LastStored
 from mpqueue.forward.sink import (
     SinkOptions,
     SinkUnavailable,
@@ -146,8 +145,8 @@ class Checker(Connection):
             message = last if last.seq == saved.seq else await self._messages.get(seq=saved.seq)
             offset = self._messages.own_offset(message)
             seen.displaced = find_displacement(saved, end, offset, self._state.last_seq)
-        if not seen.displaced and await self._has_gone_back_in_time():
-            seen.displaced, seen.restored = REASON, True
+        if not seen.displaced and (reason := await self._find_hidden_restore()):
+            seen.displaced, seen.restored = reason, reason == rollback.WENT_BACK
         if seen.suspect and (seen.lost or seen.displaced):
             self._offset_read = False  # Check the subject as thoroughly as on a new connection.
         found, receipt = await self._follow_chain(last, saved, seen)
@@ -417,13 +416,18 @@ class Checker(Connection):
         state = await self._read_state()
         return bool(seq <= state.last_seq and state.messages < state.last_seq)
 
-    async def _has_gone_back_in_time(self) -> bool:
-        """Return whether only the time of the last message shows a restore. See `nats.rollback`."""
-        before = LastStored(*self._baselines[self._subject].last_stored)
-        seq = Receipt.unpack(self.receipt).seq
-        return (
-            self._settings["subjects"] == [self._subject]
-            and self._last_stored.precedes(before)
-            and 0 < seq <= self._state.last_seq
-            and not await self._messages.get(seq=seq)
-        )
+    async def _find_hidden_restore(self) -> str:
+        """Return a sign of a restore that the sequence numbers hide, or "". See `nats.rollback`."""
+        before, saved = self._baselines[self._subject], Receipt.unpack(self.receipt)
+        # A replica that has caught up past removed messages reports an old time too. A restore
+        # differs from that because it creates a new Raft group.
+        is_same_group = before.group == self._running.group != ""
+        if is_same_group or self._settings["subjects"] != [self._subject]:
+            return ""
+        if self._last_stored.precedes(rollback.LastStored(*before.last_stored)):
+            sign = rollback.WENT_BACK if 0 < saved.seq <= self._state.last_seq else ""
+        elif saved.untimed and not self._offset_read and saved.count_after(self._state.last_seq):
+            sign = rollback.GREW
+        else:
+            return ""
+        return sign if sign and not await self._messages.get(seq=saved.seq) else ""

@@ -220,7 +220,8 @@ class Connection(BaseSink):
         repaired = repairing or reordered or Receipt.unpack(self.receipt).repaired
         removed, digest = self._removals.tally
         fields = repaired, reordered, self._created, running, repairing, removed
-        return Receipt(seq, True, *fields, hash_offset(offset), digest).pack()
+        untimed = Receipt.unpack(self.receipt).untimed
+        return Receipt(seq, True, *fields, hash_offset(offset), digest, untimed).pack()
 
     def _receipt_after(self, earlier: Sequence[int], seq: int, offset: Offset) -> int:
         """Return the receipt for the item at `offset`, confirmed as the stream's message `seq`.

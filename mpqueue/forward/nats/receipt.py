@@ -65,6 +65,7 @@ _WIDTHS = (
     23,
     _OFFSET_BITS,
     _DIGEST_BITS,
+    1,
 )
 
 
@@ -106,6 +107,8 @@ class Receipt(NamedTuple):
 
     Two replicas can lack equally many but different messages, which `removed` does not reveal.
     """
+    untimed: int = False
+    """Whether a full disk kept the sink from saving its message's time. See `nats.rollback`."""
 
     @property
     def settings(self) -> int:

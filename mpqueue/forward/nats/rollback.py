@@ -9,7 +9,8 @@ restores can raise it instead, so that the lost messages appear to have been con
 
 However, a backup is always older than the messages that it discards. A stream reports when it
 stored its last message, even after that message is removed, and a restore sets that time back. The
-sink therefore remembers the time at each check and after each write.
+sink therefore remembers the time at each check and after each write. If a full disk keeps the sink
+from saving the time, any growth that the sink has not confirmed counts as a sign of a restore.
 
 This works only for a stream that no other publisher writes, because any new message renews the
 time. For a shared stream, see `nats.marker` and `Evidence.may_be_rebuilt`.
@@ -17,7 +18,11 @@ time. For a shared stream, see `nats.marker` and `Evidence.may_be_rebuilt`.
 
 from typing import NamedTuple
 
-REASON = "the stream's last message is older than before, so a backup was probably restored"
+WENT_BACK = "the stream's last message is older than before, so a backup was probably restored"
+GREW = (
+    "the stream has grown unexpectedly, and a full disk kept the forwarder from saving the data "
+    "that would rule out a restore"
+)
 
 
 class LastStored(NamedTuple):

@@ -58,7 +58,7 @@ class NatsSubject(Checker):
         super().__init__(url, options)
         self._background = LoopThread()
         self._last: Offset = NO_OFFSET
-        self._time_is_saved = False  # Whether a write has saved its `LastStored` since the check.
+        self._wrote_since_check = False
 
     # ---- Blocking methods
 
@@ -99,7 +99,7 @@ class NatsSubject(Checker):
         self._last = found or NO_OFFSET
         self._confirmed, self._offset_read, self._in_doubt = found, True, False
         self._notes, self._saved_findings = json.dumps(self._baselines), {}
-        self._time_is_saved = False
+        self._wrote_since_check = False
         return found
 
     def write(self, batch: Sequence[Record]) -> int:
@@ -108,10 +108,11 @@ class NatsSubject(Checker):
         accepted = self._run(unless_server_gone(self._client, work, self._describe))
         # Saving the time once between two checks is enough. Every backup that could hide a loss was
         # made before the last rollback, and a check follows each rollback.
-        if not self._time_is_saved:
-            stored = self._last_stored
-            self._source.annotate(partial(consumers.amend, self._subject, last_stored=stored))
-            self._time_is_saved = True
+        if not self._wrote_since_check:
+            change = partial(consumers.amend, self._subject, last_stored=self._last_stored)
+            untimed = not self._source.annotate(change)
+            self.receipt = Receipt.unpack(self.receipt)._replace(untimed=untimed).pack()
+            self._wrote_since_check = True
         return accepted
 
     def close(self) -> None:
@@ -183,7 +184,7 @@ class NatsSubject(Checker):
             batch = batch[: len(batch) // 2]
         # Check before every batch, because a backup can be restored while this connection is open.
         is_lost = self._confirmed and self.receipt and not await self._confirmed_is_intact()
-        if is_lost or await self._has_gone_back_in_time():
+        if is_lost or await self._find_hidden_restore():
             raise SinkChanged("the sink no longer ends with the last item it confirmed")
         self._scanning = self._publisher.inventory.must_read
         # Send the last record separately, with a header stating that all earlier ones are stored.

@@ -21,6 +21,7 @@ from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkRefused, history, open_sink
 from mpqueue.forward.nats.receipt import Receipt
 from test_nats_removals import create_stream, nats, server, stored_bodies
+from test_retained_items import _fill_disk
 
 __all__ = ["forward_once", "nats", "server"]  # fixtures
 
@@ -411,16 +412,15 @@ def test_a_newer_backup_of_a_dedicated_stream_does_not_hide_a_loss(
 @pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize(
-    ("backed_up", "options"),
-    [(2, []), (9, []), (9, ["--allow-weak"])],
-    ids=["same-length", "longer", "allow-weak"],
+    ("backed_up", "condition"),
+    [(2, "same-length"), (9, "longer"), (9, "allow-weak"), (9, "full-disk")],
 )
 def test_a_newer_backup_is_noticed_although_the_first_restore_was_not(
-    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, backed_up: int, options: list[str]
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, backed_up: int, condition: str
 ) -> None:
     def stop_after_the_write() -> None:
         if forwarder.sent:
-            raise KeyboardInterrupt
+            raise KeyboardInterrupt  # No check follows the write.
 
     q = open_queue(retain=3600)
     subject = f"mpq.spool.{q.uuid}"
@@ -433,11 +433,15 @@ def test_a_newer_backup_is_noticed_although_the_first_restore_was_not(
     restore_older()
     q.put_many([b"1", b"2"])
     forwarder = Forwarder(q, open_sink(nats.url, on_warning=print), on_warning=print)
-    with pytest.raises(KeyboardInterrupt):  # No check follows the write.
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        if condition == "full-disk":
+            _fill_disk(patch)
         forwarder.run(once=True, heartbeat=stop_after_the_write)
     restore_newer()
     if nats_version() < (2, 15):  # Later versions report a new stream, which needs no decision.
-        assert "probably restored" in forward_once(nats.url, *options, code=7)
+        options = ["--allow-weak"] * (condition == "allow-weak")
+        reason = "a full disk" if condition == "full-disk" else "probably restored"
+        assert reason in forward_once(nats.url, *options, code=7)
     forward_once(nats.url, "--acked=resend")
     assert stored_bodies(nats) == {b"1", b"2"}
 

@@ -5,6 +5,7 @@ A single server imitates a cluster, and the clock advances only when the stream 
 
 from functools import partial
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -286,3 +287,27 @@ def test_reused_sequence_numbers_do_not_hide_a_loss_after_an_election(
     nats.call(rebuild)
     follower.elected = "2026-01-02T00:00:00Z"
     assert "may have been restored" in run(code=7)
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("group", ["first", "second"])
+def test_an_old_message_time_suggests_a_restore_only_in_a_new_raft_group(
+    nats: Nats, follower: Follower, open_queue: OpenQueue, forward_once: ForwardOnce, group: str
+) -> None:
+    from mpqueue.forward.nats.sink import NatsSubject
+
+    async def request(sink: Any, operation: str, **arguments: Any) -> Any:
+        response = await original(sink, operation, **arguments)
+        if operation == "STREAM.INFO":  # A replica that has caught up reports such a time.
+            response["state"]["last_ts"] = "2020-01-01T00:00:00Z"
+        return response
+
+    q, original = open_queue(), NatsSubject._request
+    nats.call(lambda js: js.update_stream(name="mpq", subjects=[f"mpq.spool.{q.uuid}"]))
+    q.put(b"1")
+    forward_once(nats.url)
+    nats.call(lambda js: js.purge_stream("mpq"))
+    follower.group = group
+    with mock.patch.object(NatsSubject, "_request", request):
+        output = forward_once(nats.url, code=7 if group == "second" else 0)
+    assert ("probably restored" in output) == (group == "second")
