@@ -13,7 +13,7 @@ import io
 import os
 import sys
 from collections import deque
-from collections.abc import Iterator, Reversible
+from collections.abc import Callable, Iterator, Reversible
 from contextlib import suppress
 from itertools import islice
 from types import (
@@ -58,7 +58,7 @@ def files_of(handler: object) -> list[Any]:
     # The console of a rich.logging.RichHandler can look up sys.stdout for each write.
     console_file = getattr(getattr(handler, "console", None), "file", None)
     others = (each for each in (console_file, *variables) if each is not handler)
-    return [file for each in others for file in _files_in(each, _DEPTH)]
+    return [file for each in others for file in _or_nothing(_files_in, each, _DEPTH)]
 
 
 def is_own(handler: object, file: object) -> bool:
@@ -83,6 +83,14 @@ def _borrow(number: int, path: str, inode: int) -> io.FileIO:
     return io.FileIO(number, "w", closefd=False)
 
 
+def _or_nothing(search: Callable[..., list[Any]], *arguments: Any) -> list[Any]:
+    """Call `search`, but return [] if it fails. A proxy or a lazy object can raise any error."""
+    try:
+        return search(*arguments)
+    except Exception:
+        return []
+
+
 def _with_used_variables(values: list[Any]) -> Iterator[Any]:
     """Yield each of `values` once, and also the variables that the callable ones use."""
     seen: dict[int, object] = {}
@@ -90,7 +98,7 @@ def _with_used_variables(values: list[Any]) -> Iterator[Any]:
         new = {id(each): each for each in values if id(each) not in seen}
         seen |= new
         yield from new.values()
-        values = [used for each in new.values() for used in _used_by(each)]
+        values = [used for each in new.values() for used in _or_nothing(_used_by, each)]
 
 
 def _used_by(value: Any) -> list[Any]:

@@ -10,6 +10,7 @@ import threading
 from contextlib import ExitStack, closing
 from logging.handlers import BufferingHandler, MemoryHandler, RotatingFileHandler
 from pathlib import Path
+from typing import NoReturn
 
 import pytest
 from rich.console import Console
@@ -281,3 +282,19 @@ def test_a_failed_sync_repeats_the_record_of_a_handler_that_was_added_during_the
         assert q.join(timeout=100)
     logger.handlers[1].close()
     assert log.read_text() == "0\n"
+
+
+def test_an_object_that_cannot_be_searched_does_not_fail_the_handler(open_queue: OpenQueue) -> None:
+    class Lazy(list[str]):
+        def __iter__(self) -> NoReturn:
+            raise LookupError("there is no request")
+
+    class Naming(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            written.append((record.getMessage(), len(lazy)))
+
+    lazy, written = Lazy(), list[tuple[str, int]]()
+    _log(q := open_queue(), 1)
+    with QueueListener(q, Naming()):
+        pass
+    assert (len(q), written) == (0, [("0", 0)])
