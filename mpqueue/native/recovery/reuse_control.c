@@ -51,7 +51,7 @@ static int remove_temporary(void *argument, const char *name)
 
 /* ---- validating the control file */
 
-static bool identity_matches(const struct mpq_queue *queue, const struct mpq_meta_slot *meta,
+static bool identity_matches(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
                              const struct mpq_control *head, uint64_t file_bytes,
                              const char *boot_id)
 {

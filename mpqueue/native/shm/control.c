@@ -91,13 +91,13 @@ static void attach(struct mpq_queue *queue, struct mpq_control *control, uint64_
     queue->identity = control->identity_hash;
 }
 
-static uint64_t mount_id(const struct mpq_queue *queue)
+static uint64_t mount_id(struct mpq_queue *queue)
 {
     mpq_io *io = queue->io;
     return io->mount_id != nullptr ? io->mount_id(io, mpq_dir_fd(queue)) : 0;
 }
 
-bool mpq_control_is_same_boot(const struct mpq_queue *queue, const struct mpq_control *head,
+bool mpq_control_is_same_boot(struct mpq_queue *queue, const struct mpq_control *head,
                               const char *boot_id)
 {
     if (strncmp(head->boot_id, boot_id, sizeof head->boot_id) != 0)

@@ -48,7 +48,7 @@ mpq_status mpq_control_create(struct mpq_queue *queue, const struct mpq_meta_slo
 
 /* Returns true if the control file with the header `head` was built since the last boot. Mounting
  * its filesystem again counts as a reboot, because unsynced changes may have been lost then too. */
-bool mpq_control_is_same_boot(const struct mpq_queue *queue, const struct mpq_control *head,
+bool mpq_control_is_same_boot(struct mpq_queue *queue, const struct mpq_control *head,
                               const char *boot_id);
 
 /* Returns true if the existing control file can be overwritten in place. A control block that is
