@@ -226,7 +226,8 @@ def is_same_boot(values: Mapping[str, Any], meta: Path) -> bool:
         return False
     with descriptors.closing(open_file(meta)) as file:
         is_copy, now = os.fstat(file).st_ino != values["meta_inode"], _native.mount_id(file)
-    return is_copy or not now or values["mount_id"] in (0, now)
+    # A process that cannot see /sys may be using the file of an earlier mount.
+    return is_copy or not now or values["mount_id"] in (0, now) or _is_open(meta.parent)
 
 
 def _files_changed(directory: Path, descriptor: int, recorded: int) -> bool:

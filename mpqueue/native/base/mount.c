@@ -31,7 +31,7 @@ static uint64_t by_device(const char *type, int fd)
 {
     struct stat file;
     char link[64], target[PATH_MAX] = "";
-    if (mpq_fstat(fd, &file) != 0)
+    if (fstat(fd, &file) != 0)
         return 0;
     snprintf(link, sizeof link, "/sys/dev/block/%u:%u", major(file.st_dev), minor(file.st_dev));
     if (readlink(link, target, sizeof target - 1) < 0)

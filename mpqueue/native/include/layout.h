@@ -616,7 +616,7 @@ struct mpq_control {
     /* A fingerprint of the meta and control files (mpq_files_stamp()), saved after each write to
      * meta, or 0 if unknown. If an open computes another value, the files are restored copies. */
     _Atomic uint64_t files_stamp;
-    uint64_t mount_id; /* mpq_mount_id() when the file was built, or 0 if unknown */
+    uint64_t mount_id; /* the first known result of mpq_mount_id() for this file, or 0 */
     uint8_t pad0[64];
 
     /* `owner` is the header lock's owner word, which is 0 while the lock is free. Bit 0 is set if

@@ -396,6 +396,8 @@ static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_s
     sync_interrupted_changes(queue, found);
     mpq_count_detached(queue, &held, oldest);
     mpq_store(control->files_stamp, mpq_files_stamp(queue));
+    if (control->mount_id == 0) /* The process that built the file could not see /sys. */
+        control->mount_id = mpq_queue_mount_id(queue);
     mpq_store(control->owner, 0);
     mpq_store(control->flush_owner, 0);
     mpq_store(control->consumer, 0);

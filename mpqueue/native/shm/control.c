@@ -91,7 +91,7 @@ static void attach(struct mpq_queue *queue, struct mpq_control *control, uint64_
     queue->identity = control->identity_hash;
 }
 
-static uint64_t mount_id(struct mpq_queue *queue)
+uint64_t mpq_queue_mount_id(struct mpq_queue *queue)
 {
     mpq_io *io = queue->io;
     return io->mount_id != nullptr ? io->mount_id(io, mpq_dir_fd(queue)) : 0;
@@ -105,7 +105,7 @@ bool mpq_control_is_same_boot(struct mpq_queue *queue, const struct mpq_control 
     /* A copy of the queue has another inode, and is often on another filesystem. */
     if (head->mount_id == 0 || head->meta_inode != queue->meta_inode)
         return true;
-    const uint64_t now = mount_id(queue);
+    const uint64_t now = mpq_queue_mount_id(queue);
     return now == 0 || now == head->mount_id;
 }
 
@@ -134,7 +134,7 @@ static void init_header(struct mpq_queue *queue, const struct mpq_meta_slot *met
     head->epoch = meta->epoch;
     head->built_at = queue->io->wall_ns(queue->io);
     head->identity_hash = mpq_xxh64(head, offsetof(struct mpq_control, identity_hash), 0);
-    head->mount_id = mount_id(queue);
+    head->mount_id = mpq_queue_mount_id(queue);
     mpq_config_store(head, options);
 }
 

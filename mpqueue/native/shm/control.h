@@ -46,6 +46,9 @@ uint64_t mpq_control_bytes(const struct mpq_options *options);
 mpq_status mpq_control_create(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
                               const char *boot_id, bool in_memory, struct mpq_error *error);
 
+/* Returns mpq_mount_id() for the queue's directory. */
+uint64_t mpq_queue_mount_id(struct mpq_queue *queue);
+
 /* Returns true if the control file with the header `head` was built since the last boot. Mounting
  * its filesystem again counts as a reboot, because unsynced changes may have been lost then too. */
 bool mpq_control_is_same_boot(struct mpq_queue *queue, const struct mpq_control *head,

@@ -8,9 +8,20 @@ import pytest
 
 import mpqueue
 from mpqueue import _native
+from mpqueue._model import layout
 from mpqueue._util import descriptors
 from mpqueue.reader import inspect
-from rig import cut_power, need_root, need_tool, run, skip_unsupported, small_ext4, unmount
+from rig import (
+    Child,
+    cut_power,
+    need_root,
+    need_tool,
+    run,
+    separate_shm_prefix,
+    skip_unsupported,
+    small_ext4,
+    unmount,
+)
 
 pytestmark = pytest.mark.extended
 
@@ -41,9 +52,30 @@ def test_only_a_new_mount_changes_the_mount_id(tmp_path: Path, kind: str) -> Non
     assert len({0, *ids}) == 3
 
 
-def test_acked_items_are_not_reported_as_lost(tmp_path: Path) -> None:
+def without_sys() -> tuple[str, ...]:
+    return separate_shm_prefix("mount -t tmpfs t /sys/fs")
+
+
+def test_a_queue_stays_readable_while_a_process_without_sys_uses_it(tmp_path: Path) -> None:
     with small_ext4(tmp_path, 32 << 20) as disk:
-        with mpqueue.Queue(path := disk / "q", segment_size=1 << 16) as q:
+        mpqueue.Queue(path := disk / "q").close()
+        with open(path / "control", "r+b") as control:  # Pretend that the disk was mounted again.
+            os.pwrite(control.fileno(), b"earlier!", layout.CONTROL.offset("mount_id"))
+        script = "q = mpqueue.Queue(args[0]); send('open'); receive()"
+        with Child(script, path, prefix=without_sys()) as child:
+            assert child.receive() == "open"
+            with inspect(path) as view:
+                assert view.trusted
+            child.kill()
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("created_without_sys", [False, True])
+def test_acked_items_are_not_reported_as_lost(tmp_path: Path, created_without_sys: bool) -> None:
+    with small_ext4(tmp_path, 32 << 20) as disk:
+        script = "mpqueue.Queue(args[0], segment_size=1 << 16).close()"
+        run(script, path := disk / "q", prefix=without_sys() if created_without_sys else ())
+        with mpqueue.Queue(path) as q:
             q.put_many([bytes(1000)] * 1000, atomic=False)
         with descriptors.closing(os.open(path / "control", os.O_RDONLY)) as control:
             os.fsync(control)  # The kernel writes the file back before the acks, but not after.
