@@ -420,9 +420,10 @@ class Checker(Connection):
         """Return a sign of a restore that the sequence numbers hide, or "". See `nats.rollback`."""
         before, saved = self._baselines[self._subject], Receipt.unpack(self.receipt)
         # A replica that has caught up past removed messages reports an old time too. A restore
-        # differs from that because it creates a new Raft group.
+        # differs from that, because it either creates a new Raft group or restarts the servers.
         is_same_group = before.group == self._running.group != ""
-        if is_same_group or self._settings["subjects"] != [self._subject]:
+        has_kept_running = is_same_group and saved.has_survivor(self._running.ids)
+        if has_kept_running or self._settings["subjects"] != [self._subject]:
             return ""
         if self._last_stored.precedes(rollback.LastStored(*before.last_stored)):
             sign = rollback.WENT_BACK if 0 < saved.seq <= self._state.last_seq else ""

@@ -290,9 +290,9 @@ def test_reused_sequence_numbers_do_not_hide_a_loss_after_an_election(
 
 
 @pytest.mark.each_value
-@pytest.mark.parametrize("group", ["first", "second"])
-def test_an_old_message_time_suggests_a_restore_only_in_a_new_raft_group(
-    nats: Nats, follower: Follower, open_queue: OpenQueue, forward_once: ForwardOnce, group: str
+@pytest.mark.parametrize("event", ["none", "new-group", "restart"])
+def test_an_old_message_time_suggests_a_restore_only_after_an_interruption(
+    nats: Nats, follower: Follower, open_queue: OpenQueue, forward_once: ForwardOnce, event: str
 ) -> None:
     from mpqueue.forward.nats.sink import NatsSubject
 
@@ -307,7 +307,11 @@ def test_an_old_message_time_suggests_a_restore_only_in_a_new_raft_group(
     q.put(b"1")
     forward_once(nats.url)
     nats.call(lambda js: js.purge_stream("mpq"))
-    follower.group = group
+    if event == "new-group":
+        follower.group = "second"
+    elif event == "restart":
+        nats.kill()
+        nats.start()
     with mock.patch.object(NatsSubject, "_request", request):
-        output = forward_once(nats.url, code=7 if group == "second" else 0)
-    assert ("probably restored" in output) == (group == "second")
+        output = forward_once(nats.url, "--allow-weak", code=0 if event == "none" else 7)
+    assert ("probably restored" in output) == (event != "none")
