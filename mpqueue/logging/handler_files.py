@@ -24,7 +24,7 @@ from types import (
     MethodType,
     ModuleType,
 )
-from typing import Any
+from typing import Any, NamedTuple
 
 from mpqueue._util import linux
 
@@ -35,7 +35,18 @@ _WRAPPERS = MethodType, staticmethod, classmethod, property, type(functools.cach
 _STANDARD_MODULES = "logging", "logging.handlers"
 _DEPTH = 2  # This is enough for `variable.files[0]` and `variable[name].stream`.
 _CALL_DEPTH = 3  # A method can call a function, which can call another one.
+_REFERENTS_MAX = 1024  # An lru_cache has three referents per entry, and 128 entries by default.
 _SAMPLE = 32  # A container is skipped if this many elements at each of its ends have no file.
+
+
+class Files(NamedTuple):
+    """The file objects that a handler may write. A file can be listed more than once."""
+
+    found: list[Any]
+    own: list[Any]  # Those that are attributes of the handler itself, and so need to be flushed.
+    # The other variables that need to be flushed, because the handler's code never calls flush().
+    # Code that does call it may rely on whole lines, which a flush from outside could split.
+    unflushed: list[Any]
 
 
 def is_custom(handler: object) -> bool:
@@ -46,8 +57,8 @@ def is_custom(handler: object) -> bool:
     return not isinstance(getattr(handler, "stream", None), (*FILE_TYPES, io.StringIO, type(None)))
 
 
-def files_of(handler: object) -> list[Any]:
-    """Return the file objects that are, or are inside, a handler's variables, with repetitions."""
+def files_of(handler: object) -> Files:
+    """Return the file objects that are, or are inside, a handler's variables."""
     classes = (each for each in type(handler).__mro__ if not _is_library(each.__module__))
     shared = (value for each in classes for value in _attributes(each))
     variables = list(_with_used_variables([*_attributes(handler), *shared]))
@@ -58,15 +69,22 @@ def files_of(handler: object) -> list[Any]:
     # The console of a rich.logging.RichHandler can look up sys.stdout for each write.
     console_file = getattr(getattr(handler, "console", None), "file", None)
     others = (each for each in (console_file, *variables) if each is not handler)
-    return [file for each in others for file in _or_nothing(_files_in, each, _DEPTH)]
+    found = [file for each in others for file in _or_nothing(_files_in, each, _DEPTH)]
+    unflushed = [] if any(map(_flushes, variables)) else _only_files(variables)
+    return Files(found, _only_files(_attributes(handler)), unflushed)
 
 
-def is_own(handler: object, file: object) -> bool:
-    """Return whether `file` is an attribute of `handler` itself, so that it is safe to flush.
+def _only_files(values: list[Any]) -> list[Any]:
+    return [each for each in values if issubclass(type(each), FILE_TYPES)]
 
-    Other code may be in the middle of a line in any other file.
-    """
-    return any(each is file for each in _attributes(handler))
+
+def _flushes(value: Any) -> bool:
+    """Return whether `value` is a function that names flush() or passes a `flush` argument."""
+    if not _is_application_function(value):
+        return False
+    code = value.__code__
+    keywords = (each for each in code.co_consts if type(each) is tuple)
+    return "flush" in code.co_names or any("flush" in each for each in keywords)
 
 
 def _as_file(number: int) -> io.FileIO | None:
@@ -103,16 +121,20 @@ def _with_used_variables(values: list[Any]) -> Iterator[Any]:
 
 def _used_by(value: Any) -> list[Any]:
     """Return the variables that a call of `value` can use, other than the call's arguments."""
-    if (kind := type(value)) is FunctionType:
-        return [] if _is_library(value.__globals__.get("__name__")) else _variables_of(value)
+    if _is_application_function(value):
+        return _variables_of(value)
     if value is print:
         return [sys.stdout]
-    if kind is functools.partial:
+    if (kind := type(value)) is functools.partial:
         return [value.func, *value.args, *value.keywords.values()]
     if kind is BuiltinMethodType:
         return [value.__self__]
     # A cache refers to every result, and ends with its function.
-    return gc.get_referents(value)[-_SAMPLE:] if kind in _WRAPPERS else []
+    return gc.get_referents(value)[-_REFERENTS_MAX:] if kind in _WRAPPERS else []
+
+
+def _is_application_function(value: Any) -> bool:
+    return type(value) is FunctionType and not _is_library(value.__globals__.get("__name__"))
 
 
 def _is_library(module: object) -> bool:

@@ -40,6 +40,7 @@ class UnsyncedFiles:
         self._searched: set[int] = set()  # The id() of each custom handler that has been searched.
         self._search_at = 0.0  # When `_searched` expires, unless a sync clears it earlier.
         self._buffered: list[Any] = []  # The found files that are attributes of a handler itself.
+        self._shared: list[Any] = []  # The other found files that need to be flushed.
         self._found: dict[str, Any] = {}  # The file objects of those handlers, by their paths.
         # Each path that a handler has opened or created, and whether it may contain acked records.
         self._paths: dict[str, bool] = {}
@@ -56,12 +57,15 @@ class UnsyncedFiles:
         has_file = stream is not None and self.add_stream(stream)
         if is_custom and id(handler) not in self._searched:
             self._searched.add(id(handler))
-            for file in handler_files.files_of(handler):
+            files = handler_files.files_of(handler)
+            for file in files.found:
                 if (descriptor := _regular_descriptor(file)) is not None and file.writable():
                     with suppress(FileNotFoundError):  # Another thread has closed the file.
                         self._found[linux.descriptor_path(descriptor)], self.pending = file, True
-                    if handler_files.is_own(handler, file):
+                    if file in files.own:
                         self._buffered.append(file)
+                    elif file in files.unflushed and not getattr(file, "line_buffering", False):
+                        self._shared.append(file)
         return has_file or is_custom  # The search cannot find every file of a custom handler.
 
     def add_stream(self, stream: Any) -> bool:
@@ -138,6 +142,10 @@ class UnsyncedFiles:
                 for file in self._buffered:
                     with suppress(ValueError):  # The handler may have closed the file.
                         file.flush()
+                for file in self._shared:
+                    # Ignore errors, because the handler may not have written to this file at all.
+                    with suppress(ValueError, OSError):
+                        file.flush()
                 streams = {linux.descriptor_path(file) for _, file in self._held}
                 found = {path for path, file in self._found.items() if _is_open_at(file, path)}
                 _sync_paths(self._paths.keys() - streams - found | self._found.keys() - found)
@@ -198,7 +206,7 @@ class UnsyncedFiles:
         """Forget the files without syncing them."""
         if self.pending or time.monotonic() >= self._search_at:
             self._searched, self._search_at = set(), time.monotonic() + _SEARCH_S
-        self._found, self._buffered, self._paths = {}, [], {}
+        self._found, self._buffered, self._shared, self._paths = {}, [], [], {}
         self._error, self.pending = None, False
         self._forget_streams()
 

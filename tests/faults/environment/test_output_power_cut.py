@@ -94,11 +94,11 @@ class Global(logging.Handler):
         write_line(record.getMessage())
 
 def write_line(text):
-    print(text, file=Config.file, flush=True)
+    Config.file.write(text)
 
 class Printing(logging.Handler):
     def emit(self, record):
-        print(record.getMessage(), flush=True)
+        print(record.getMessage())
 
 def closure(file):
     return Custom(lambda h, r: (file.write(r.getMessage()), file.flush()))
