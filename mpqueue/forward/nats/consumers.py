@@ -142,6 +142,7 @@ class Baseline(NamedTuple):
     missed: int = 0
     # The Unix time at which the stream's newest consumer was created, whatever its subject filter.
     newest_consumer: float = 0
+    unused: Any = 0  # Earlier versions saved another value at this position.
     last_stored: Sequence[Any] = ()  # The fields of a `rollback.LastStored`.
 
     @property

@@ -4,7 +4,7 @@ import asyncio
 import json
 import shutil
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -19,6 +19,7 @@ from forward_rig import ForwardOnce, bodies, forward_once, run_server, snapshot_
 from mpqueue._core.forward_state import StateFile
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkRefused, history, open_sink
+from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.receipt import Receipt
 from test_nats_removals import create_stream, nats, server, stored_bodies
 from test_retained_items import _fill_disk
@@ -444,6 +445,23 @@ def test_a_newer_backup_is_noticed_although_the_first_restore_was_not(
         assert reason in forward_once(nats.url, *options, code=7)
     forward_once(nats.url, "--acked=resend")
     assert stored_bodies(nats) == {b"1", b"2"}
+
+
+@pytest.mark.extended
+def test_a_baseline_from_before_the_message_time_was_saved_still_works(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue()
+    nats.call(lambda js: js.add_stream(name="mpq", subjects=[f"mpq.spool.{q.uuid}"]))
+    q.put(b"1")
+    forward_once(nats.url)
+    with closing(StateFile(q)) as file:
+        end = Baseline._fields.index("newest_consumer") + 1
+        earlier = {subject: [*each[:end], 0] for subject, each in json.loads(file.notes).items()}
+        file.annotate(json.dumps(earlier))
+        file.save(file.state)
+    q.put(b"2")
+    assert "1 sent, 0 skipped, 0 resent, 0 lost" in forward_once(nats.url)
 
 
 @pytest.mark.extended
