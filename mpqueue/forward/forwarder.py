@@ -73,6 +73,8 @@ _IDLE_CHECK_S = 5.0
 _BUSY_CHECK_S = 1.0
 _BUSY_CHECK_SHARE = 0.05  # While sending, checks may use at most this fraction of the time.
 _REPLICA_WAIT_S = 1.5  # A Redis replica reports its progress once a second.
+# A sink that loses the records after every resend must not keep a run from ending.
+_FINAL_RESENDS_MAX = 3
 _STOP_MAX_S = 24.0  # During a shutdown, the last check of the sink may take at most this long.
 
 _Limit = Callable[[], AbstractContextManager[object]]
@@ -478,7 +480,7 @@ class Forwarder:
     def _forward(
         self, feed: Feed, reconciler: Reconciler, file: StateFile, once: bool, interval: float
     ) -> None:
-        impatient = once and self._retry_timeout is None
+        impatient, final_resends = once and self._retry_timeout is None, 0
         while True:
             try:
                 with reconciler.saving_evidence():
@@ -506,7 +508,10 @@ class Forwarder:
                     # that is no longer the broker's leader.
                     resent = self.resent
                     self._connect(reconciler, file)
-                break
+                    if self.resent > resent:
+                        final_resends += 1
+                        self._verify(reconciler)
+                return
             except SinkUnavailable as error:
                 if isinstance(error, SinkChanged) and reconciler.has_connected:
                     with reconciler.saving_evidence():
@@ -515,16 +520,10 @@ class Forwarder:
                 # Keep a file sink open, so that it notices if an operator deletes the file.
                 if not self._sink._is_file:
                     self._sink.close()
-                if impatient and self._sink._never_works:
+                if final_resends == _FINAL_RESENDS_MAX or (impatient and self._sink._never_works):
                     raise
                 self._pause(error, interval)
                 self._heartbeat()
-        # If the final connection resent records, check that the sink has kept them. If the check
-        # fails, raise instead of resending again. A sink that loses the records every time would
-        # otherwise keep the run from ending.
-        if self.resent > resent:
-            with reconciler.saving_evidence():
-                self._verify(reconciler)
 
     def _pump(self, feed: Feed, reconciler: Reconciler, once: bool, interval: float) -> None:
         timeout = 0 if once else min(interval, _IDLE_CHECK_S)

@@ -10,7 +10,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
@@ -26,7 +26,7 @@ from forward_rig import ForwardOnce, bodies, forward_once, run_server
 from mpqueue.cli import main
 from mpqueue.cli.support.exit_codes import Terminated
 from mpqueue.cli.support.sd_notify import Notifier
-from mpqueue.forward import Forwarder, SinkUnavailable, forwarder, open_sink
+from mpqueue.forward import Forwarder, Offset, SinkUnavailable, forwarder, open_sink
 from test_forwarder import MemorySink, PickySink
 from test_topologies import DeposedPrimary
 
@@ -55,6 +55,31 @@ def test_once_resends_what_the_sink_lost_after_the_last_batch(open_queue: OpenQu
     running = Forwarder(q, sink, on_warning=lambda text: None)
     running.run(once=True, heartbeat=sink.records.clear)
     assert (sink.bodies(), running.resent) == ([b"1", b"2"], 2)
+
+
+@pytest.mark.parametrize("recovers", [False, True])
+def test_a_failed_check_after_the_final_resend_is_retried_a_few_times(
+    open_queue: OpenQueue, recovers: bool
+) -> None:
+    class Failing(MemorySink):
+        def last_offset(self) -> Offset | None:
+            if running.resent and self.records and next(failures, False):
+                if recovers:
+                    raise SinkUnavailable("the primary is down")
+                self.records.clear()
+            return super().last_offset()
+
+    def lose_once() -> None:
+        if not running.resent:
+            sink.records.clear()
+
+    q, sink = open_queue(), Failing()
+    failures = iter([True]) if recovers else itertools.repeat(True)
+    q.put_many([b"1", b"2"])
+    running = Forwarder(q, sink, on_warning=lambda text: None)
+    with nullcontext() if recovers else pytest.raises(SinkUnavailable):
+        running.run(once=True, heartbeat=lose_once)
+    assert (sink.bodies(), running.missing) == (([b"1", b"2"], 0) if recovers else ([], 2))
 
 
 def test_a_long_run_ends_on_a_new_connection(open_queue: OpenQueue) -> None:
