@@ -1,16 +1,16 @@
-"""Find the open files of a logging handler that is not one of the standard ones.
+"""Find the file objects in which a custom logging handler may have left buffered output.
 
 The search starts from the handler's *variables*: its attributes, and the global and enclosing
-variables that its code names.
+variables that its code names. It is needed only for a handler that does not flush its own files.
 """
 
 import dis
-import fcntl
 import functools
 import gc
 import inspect
 import io
 import os
+import stat
 import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Reversible
@@ -23,13 +23,15 @@ from types import (
     MemberDescriptorType,
     MethodType,
     ModuleType,
+    NoneType,
 )
-from typing import Any, NamedTuple
+from typing import Any
 
-from mpqueue._util import linux
+from mpqueue._util import compressed
 
-FILE_TYPES = io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO
-_LEAVES = str, bytes, int, float, type(None), type, FunctionType, ModuleType
+_BUFFERED = io.BufferedWriter, io.BufferedRandom
+_FILE_TYPES = io.TextIOWrapper, *_BUFFERED, io.FileIO
+_LEAVES = str, bytes, int, float, NoneType, type, FunctionType, ModuleType
 _CONTAINERS = list, tuple, dict, deque, set, frozenset
 _WRAPPERS = MethodType, staticmethod, classmethod, property, type(functools.cache(len))
 _STANDARD_MODULES = "logging", "logging.handlers"
@@ -39,66 +41,58 @@ _REFERENTS_MAX = 1024  # An lru_cache has three referents per entry, and 128 ent
 _SAMPLE = 32  # A container is skipped if this many elements at each of its ends have no file.
 
 
-class Files(NamedTuple):
-    """The file objects that a handler may write. A file can be listed more than once."""
-
-    found: list[Any]
-    own: list[Any]  # Those that are attributes of the handler itself, and so need to be flushed.
-    # The other variables that need to be flushed, because the handler's code never calls flush().
-    # Code that does call it may rely on whole lines, which a flush from outside could split.
-    unflushed: list[Any]
-
-
 def is_custom(handler: object) -> bool:
     """Return whether `handler` may write to other files than its `stream`."""
     module = type(handler).__module__
     if module not in _STANDARD_MODULES and not module.startswith("mpqueue."):
         return True
-    return not isinstance(getattr(handler, "stream", None), (*FILE_TYPES, io.StringIO, type(None)))
+    return not isinstance(getattr(handler, "stream", None), (*_FILE_TYPES, io.StringIO, NoneType))
 
 
-def files_of(handler: object) -> Files:
-    """Return the file objects that are, or are inside, a handler's variables."""
+def flush_files(handler: object) -> None:
+    """Flush the regular files and standard streams that are, or are inside, a handler's variables.
+
+    Other pipes and sockets are left alone, because flushing them could block.
+
+    Raises:
+        OSError: A file cannot be written.
+    """
     classes = (each for each in type(handler).__mro__ if not _is_library(each.__module__))
     shared = (value for each in classes for value in _attributes(each))
     variables = list(_with_used_variables([*_attributes(handler), *shared]))
-    if any(each is os.write or each is os.writev for each in variables):
-        # Any integer may be the descriptor. Syncing an unrelated file is harmless.
-        numbers = {1, 2, *(each for each in variables if type(each) is int)}
-        variables += map(_as_file, numbers)
-    # The console of a rich.logging.RichHandler can look up sys.stdout for each write.
-    console_file = getattr(getattr(handler, "console", None), "file", None)
-    others = (each for each in (console_file, *variables) if each is not handler)
-    found = [file for each in others for file in _or_nothing(_files_in, each, _DEPTH)]
-    unflushed = [] if any(map(_flushes, variables)) else _only_files(variables)
-    return Files(found, _only_files(_attributes(handler)), unflushed)
+    direct = [each for each in variables if _or_nothing(_as_flushable, each)]
+    others = (each for each in variables if each is not handler)
+    nested = [file for each in others for file in _or_nothing(_files_in, each, _DEPTH)]
+    # A nested file may belong to another thread, and a compressor is not thread-safe.
+    for file in {id(each): each for each in (*direct, *filter(_is_plain, nested))}.values():
+        if _is_output(file):
+            try:
+                file.flush()
+            except ValueError:  # Another thread has closed the file.
+                continue
+            except OSError as error:
+                error.filename = error.filename or getattr(file, "name", None)
+                raise
 
 
-def _only_files(values: list[Any]) -> list[Any]:
-    return [each for each in values if issubclass(type(each), FILE_TYPES)]
+def _as_flushable(value: Any) -> list[Any]:
+    kind = type(value)
+    is_file = issubclass(kind, _FILE_TYPES) or compressed.format_of(kind) in ("gzip", "zstd")
+    return [value] if is_file else []
 
 
-def _flushes(value: Any) -> bool:
-    """Return whether `value` is a function that names flush() or passes a `flush` argument."""
-    if not _is_application_function(value):
+def _is_plain(file: Any) -> bool:
+    """Return whether `file` is of the kind that open() returns."""
+    binary = file.buffer if type(file) is io.TextIOWrapper else file
+    return type(binary.raw if type(binary) in _BUFFERED else binary) is io.FileIO
+
+
+def _is_output(file: Any) -> bool:
+    try:
+        descriptor = file.fileno()
+        return file.writable() and (descriptor <= 2 or stat.S_ISREG(os.fstat(descriptor).st_mode))
+    except Exception:  # The file is closed, detached or in memory.
         return False
-    code = value.__code__
-    keywords = (each for each in code.co_consts if type(each) is tuple)
-    return "flush" in code.co_names or any("flush" in each for each in keywords)
-
-
-def _as_file(number: int) -> io.FileIO | None:
-    """Return a file object that borrows the descriptor `number`, if that is open for writing."""
-    with suppress(OSError, ValueError, OverflowError):
-        if fcntl.fcntl(number, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY:
-            return _borrow(number, linux.descriptor_path(number), os.fstat(number).st_ino)
-    return None
-
-
-@functools.lru_cache(maxsize=256)
-def _borrow(number: int, path: str, inode: int) -> io.FileIO:
-    """Return the same object for the same file, because a new object means that a file is new."""
-    return io.FileIO(number, "w", closefd=False)
 
 
 def _or_nothing(search: Callable[..., list[Any]], *arguments: Any) -> list[Any]:
@@ -187,12 +181,14 @@ def _slots(kind: type) -> list[MemberDescriptorType]:
 
 
 def _files_in(value: Any, depth: int) -> list[Any]:
-    if issubclass(kind := type(value), FILE_TYPES):
+    if issubclass(kind := type(value), _FILE_TYPES):
         return [value]
     if not depth or issubclass(kind, _LEAVES):
         return []
     if not issubclass(kind, _CONTAINERS):
-        return [file for each in _attributes(value) for file in _files_in(each, depth - 1)]
+        # An object of a C type, such as csv.writer(), has referents instead of attributes.
+        parts = (_attributes(value) or gc.get_referents(value))[:_REFERENTS_MAX]
+        return [file for each in parts for file in _files_in(each, depth - 1)]
     elements = dict.values(value) if issubclass(kind, dict) else value
     if not any(_files_in(each, depth - 1) for each in _copy(elements, _SAMPLE)):
         return []

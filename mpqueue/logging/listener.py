@@ -85,8 +85,8 @@ class QueueListener(logging.handlers.QueueListener):
     flushed once for a batch of up to 256 records, and receives the whole batch again after a
     failure. The standard handlers, including `MemoryHandler`, are flushed after each record.
 
-    If a handler's `stream` is a regular file, the listener syncs that file after each batch and
-    before the acks, unless the queue's durability policy is "none".
+    Unless the queue's durability policy is "none", the listener syncs a handler's `stream` before
+    it acks a batch. For a custom handler, it syncs every file that the process writes sequentially.
 
     During an outage, the failed handler is retried indefinitely while the others continue.
     If so many records wait for it that the other handlers get no new ones, the waiting records are
@@ -411,7 +411,7 @@ class QueueListener(logging.handlers.QueueListener):
         handlers and return True. Read nothing while BACKLOG_RECORDS records are unsettled.
         """
         deadline = 0.0
-        self._watch.is_durable = self._consumer.queue.options.durability != "none"
+        self._watch.unsynced.is_durable = self._consumer.queue.options.durability != "none"
         for _ in range(BATCH_RECORDS):
             if self._is_greenlet:  # A busy listener never waits, so let the other greenlets run.
                 time.sleep(0)

@@ -289,8 +289,7 @@ class Output:
     def _write(self, record: Any) -> None:
         handler = self.handler
         self._require_destination()
-        if self._is_custom and self.watch.is_durable:
-            watch_opened_files()
+        self._note_custom_call()
         if self._is_file and files.is_deleted(handler):
             files.reopen(handler)
         if self._may_have_fragment:
@@ -310,7 +309,7 @@ class Output:
         if result and not (self._is_file and handler.stream) and _discards(handler):
             raise HandlerIsClosed(f"{handler!r} is closed or has no destination")
         if result or not self._filters_first:
-            self._note_files()
+            self._note_stream()
         if self._checks_stream and (result or not self._filters_first):
             files.refuse_deleted_stream(handler)
         # If no other handler was called, check again that the record had a destination. Another
@@ -332,14 +331,23 @@ class Output:
 
     def _flush(self, record: Any) -> None:
         if hasattr(self.handler, "flush"):
+            self._note_custom_call()
             check_result(self.handler, "flush", self.handler.flush())
-            self._note_files()
+            self._note_stream()
 
-    def _note_files(self) -> None:
-        """Have the listener sync the handler's files, if it has any, before the next ack."""
-        watch = self.watch
-        if watch.is_durable and watch.unsynced.add_handler(self.handler, self._is_custom):
-            watch.file_writers.add(self.name)
+    def _note_custom_call(self) -> None:
+        """Prepare to flush and sync the files that a custom handler is about to write."""
+        if self._is_custom:
+            self.watch.file_writers.add(self.name)
+            self.watch.unsynced.add_custom_handler(self.handler)
+            if self.watch.unsynced.is_durable:
+                watch_opened_files()
+
+    def _note_stream(self) -> None:
+        """Have the listener sync the handler's stream before the next ack, if it is a file."""
+        unsynced, stream = self.watch.unsynced, getattr(self.handler, "stream", None)
+        if unsynced.is_durable and stream is not None and unsynced.add_stream(stream):
+            self.watch.file_writers.add(self.name)
 
 
 def current() -> Output | None:
@@ -350,7 +358,7 @@ def current() -> Output | None:
 def unsynced_files() -> UnsyncedFiles | None:
     """Return the files to sync if a listener that syncs is calling a handler in this thread."""
     watch = listeners.get(threading.get_ident())
-    return watch.unsynced if watch and watch.output and watch.is_durable else None
+    return watch.unsynced if watch and watch.output and watch.unsynced.is_durable else None
 
 
 @functools.cache

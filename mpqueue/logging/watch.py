@@ -35,7 +35,6 @@ class Watch:
         self.finished: list[Delivery] = []
         self.unsynced = UnsyncedFiles()
         self.file_writers: set[str] = set()  # The `Output.name` of handlers that may write files.
-        self.is_durable = True  # Whether written files are added to `unsynced`.
         self.adopted: dict[int, Wrapped] = {}  # The handlers created during the current write.
         self._watched = weakref.WeakValueDictionary[int, Wrapped]()
         self._refreshes = 0  # The refreshes since unattached handlers were last unwrapped.

@@ -163,6 +163,31 @@ static PyObject *module_file_status(PyObject *Py_UNUSED(module), PyObject *file)
                          (unsigned long long)found.st_nlink);
 }
 
+static PyObject *module_output_descriptors(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(args))
+{
+    for (int capacity = 64;; capacity *= 8) {
+        int *fds = PyMem_New(int, (size_t)capacity);
+        if (fds == nullptr)
+            return PyErr_NoMemory();
+        PyThreadState *thread = PyEval_SaveThread();
+        const int count = mpq_list_outputs(fds, capacity), failure = errno;
+        PyEval_RestoreThread(thread);
+        if (count > capacity) {
+            PyMem_Free(fds);
+            continue;
+        }
+        errno = failure;
+        PyObject *list = count < 0 ? PyErr_SetFromErrno(PyExc_OSError) : PyList_New(count);
+        for (int i = 0; list != nullptr && i < count; i++) {
+            PyObject *number = PyLong_FromLong(fds[i]);
+            if (number == nullptr || PyList_SetItem(list, i, number) != 0)
+                Py_CLEAR(list);
+        }
+        PyMem_Free(fds);
+        return list;
+    }
+}
+
 static PyMethodDef functions[] = {
     {"destroy", module_destroy, METH_VARARGS,
      "Delete the queue at a path. Return the name of its semaphore, which the caller removes.\n"
@@ -215,6 +240,8 @@ static PyMethodDef functions[] = {
     {"file_status", module_file_status, METH_O,
      "Return (st_dev, st_ino, st_nlink) for a descriptor.\n"
      "Unlike os.fstat(), this does not read the timestamps, which would slow the next write."},
+    {"output_descriptors", module_output_descriptors, METH_NOARGS,
+     "Return the descriptors of the regular files that this process writes sequentially."},
     {"mount_id", module_mount_id, METH_O,
      "Return a number that changes when a descriptor's filesystem is mounted again, or 0."},
     {"xxh64", module_xxh64, METH_VARARGS,

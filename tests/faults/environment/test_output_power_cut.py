@@ -120,6 +120,12 @@ def write_to_cached(handler, record):
 def write_to_last(handler, record):
     print(record.getMessage(), file=list(handler.file)[-1], flush=True)
 
+def loguru(**options):
+    from loguru import logger
+    logger.remove()
+    logger.add("out", format="{message}", **options)
+    return Custom(lambda h, r: h.file.info(r.getMessage()), logger)
+
 class Config:
     file = open("out-global", "a")
 
@@ -146,6 +152,8 @@ HANDLERS = {
     "partial": "Custom(call, functools.partial(print, file=open('out', 'a', buffering=1)))",
     "descriptor": "Custom(write_descriptor, os.open('out', os.O_WRONLY))",
     "cached": "Custom(write_to_cached)",
+    "loguru": "loguru()",
+    "loguru-rotating": "loguru(rotation='100 B')",
     "set": "Custom(write_to_last, {open('out', 'a')})",
     "long-deque": "Custom(write_to_last, collections.deque([None] * 99 + [open('out', 'a')]))",
 }

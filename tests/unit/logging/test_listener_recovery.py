@@ -573,7 +573,8 @@ def test_crashes_affect_only_the_record_that_was_being_written(
     for _ in range(crashes):
         run_python(script, q.path, cause)
     run(q, "5", handler)
-    assert handler.messages == list(written)
+    delayed = ["3"] * q.stats().delayed_items  # Without a limit, the record waits for a backoff.
+    assert (handler.messages + delayed, len(q)) == (list(written), len(delayed))
     assert [decode(x.body).msg for x in q.dead] == ([] if "3" in written else ["3"])
 
 

@@ -6,7 +6,12 @@ import gzip
 import io
 import logging
 import os
+import sqlite3
+import subprocess
+import sys
+import tempfile
 import threading
+import zlib
 from contextlib import ExitStack, closing
 from logging.handlers import BufferingHandler, MemoryHandler, RotatingFileHandler
 from pathlib import Path
@@ -18,6 +23,7 @@ from rich.logging import RichHandler
 
 import mpqueue
 from conftest import OpenQueue, RunPython
+from mpqueue._native import output_descriptors
 from mpqueue._util import descriptors, linux
 from mpqueue.logging import QueueHandler, QueueListener, listener
 
@@ -252,19 +258,101 @@ def test_a_failed_sync_repeats_the_records_of_a_handler_whose_file_is_unknown(
     assert log.read_text().split() == ["0", "bridged"]
 
 
-def test_a_shared_file_is_not_flushed_in_the_middle_of_a_line(
+@pytest.mark.each_value
+@pytest.mark.parametrize("durability", ["group", "none"])
+def test_buffered_output_survives_a_kill_after_the_acks(
+    open_queue: OpenQueue, tmp_path: Path, durability: str
+) -> None:
+    script = """
+import csv, gzip, logging, os, sys, mpqueue.logging
+shared = open("shared", "w")
+class Buffering(logging.Handler):
+    rows, packed = csv.writer(open("rows", "w")), gzip.open("packed", "wb")
+    files = {"tenant": open("tenant", "w")}
+    def emit(self, record):
+        print(record.msg)
+        print(record.msg, file=sys.stderr, flush=True)
+        print(record.msg, file=shared)
+        print(record.msg, file=self.files["tenant"])
+        self.rows.writerow([record.msg])
+        self.packed.write(record.msg.encode())
+with mpqueue.logging.QueueListener(sys.argv[1], Buffering()):
+    pass
+os._exit(0)
+"""
+    _log(q := open_queue(durability=durability), 3)
+    command = [sys.executable, "-E", "-c", script, q.path]
+    printed = subprocess.check_output(command, cwd=tmp_path, text=True)
+    texts = [printed, *((tmp_path / name).read_text() for name in ("shared", "rows", "tenant"))]
+    assert (len(q), [each.split() for each in texts]) == (0, [["0", "1", "2"]] * 4)
+    assert zlib.decompressobj(31).decompress((tmp_path / "packed").read_bytes()) == b"012"
+
+
+def test_records_stay_queued_if_a_shared_file_cannot_be_flushed(
+    open_queue: OpenQueue, run_python: RunPython
+) -> None:
+    _log(q := open_queue(), 3)
+    run_python(f"""
+import logging, os, sys, mpqueue.logging
+os.dup2(os.open("/dev/full", os.O_WRONLY), 1)
+sys.stdout = open(1, "w")
+class Printing(logging.Handler):
+    def emit(self, record):
+        print(record.msg)
+with mpqueue.logging.QueueListener({q.path!r}, Printing()):
+    pass
+os._exit(0)
+""")
+    assert len(q) == 3
+
+
+def test_a_file_that_a_handler_closes_during_a_batch_is_synced(
+    open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Closing(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            os.write(descriptor, b"%s\n" % record.msg.encode())
+            if record.msg == "8":
+                os.close(descriptor)
+
+    synced = _record_syncs(q := open_queue(), monkeypatch, tmp_path / "logs")
+    descriptor = os.open(tmp_path / "logs/log", os.O_WRONLY | os.O_CREAT)
+    with QueueListener(q, Closing()):
+        pass
+    assert (len(q), synced) == (0, set(range(9)))
+
+
+def test_the_output_files_exclude_queues_databases_and_deleted_files(
     open_queue: OpenQueue, tmp_path: Path
 ) -> None:
-    class Sharing(logging.Handler):
+    before = set(output_descriptors())
+    open_queue().put(b"item")
+    with ExitStack() as stack:
+        database = stack.enter_context(closing(sqlite3.connect(tmp_path / "database")))
+        database.executescript("PRAGMA journal_mode = WAL; CREATE TABLE t (a)")
+        modes = ["wb", "ab", "w+b", "a+b"] * 20  # This exceeds the first buffer for the result.
+        paths = [tmp_path / f"log{number}" for number in range(len(modes))]
+        logs = [stack.enter_context(open(*pair)) for pair in zip(paths, modes, strict=True)]
+        for each in *logs, stack.enter_context(tempfile.TemporaryFile()):
+            os.write(each.fileno(), b"line")
+        stack.enter_context(open(paths[0])).read()
+        assert set(output_descriptors()) - before == {each.fileno() for each in logs}
+
+
+def test_the_sync_error_of_another_file_is_left_to_its_owner(
+    open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The kernel reports a write error only to the first sync on each open file description."""
+
+    class Sending(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
-            print(record.getMessage(), file=shared, flush=True)
-            shared.write("another thread's half line")
+            pass
 
     _log(q := open_queue(), 1)
-    with open(log := tmp_path / "log", "w") as shared:
-        with QueueListener(q, Sharing()):
-            pass
-        assert (len(q), log.read_text()) == (0, "0\n")
+    monkeypatch.setattr(os, "fdatasync", (synced := list[int]()).append)
+    with open(tmp_path / "download", "wb") as download, QueueListener(q, Sending()):
+        descriptor = download.fileno()
+    assert (len(q), bool(synced), descriptor in synced) == (0, True, False)
 
 
 def test_a_failed_sync_repeats_the_record_of_a_handler_that_was_added_during_the_write(

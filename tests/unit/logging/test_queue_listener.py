@@ -303,12 +303,9 @@ def test_a_killed_listener_loses_nothing(
         for number in range(5):
             log.info("%d", number)
         if os.fork() == 0:
-            class Dies(logging.FileHandler):
-                def flush(self):
-                    super().flush()
-                    if os.path.getsize(sys.argv[2]) >= 6:
-                        os.kill(os.getpid(), signal.SIGKILL)
-            QueueListener(q, Dies(sys.argv[2])).start()
+            dies = logging.Handler()
+            dies.addFilter(lambda record: record.msg == "2" and signal.raise_signal(signal.SIGKILL))
+            QueueListener(q, logging.FileHandler(sys.argv[2]), dies).start()
             signal.pause()
         _, status = os.wait()
         assert os.WTERMSIG(status) == signal.SIGKILL
