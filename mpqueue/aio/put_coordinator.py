@@ -248,13 +248,22 @@ class PutCoordinator:
         needs its own flush. Any other value identifies a flush that waiting puts can share.
         """
         if ticket in (0, _OWN_FLUSH):
-            await self._threads.start(self._queue._await_flush, ticket)
+            await asyncio.shield(self.start_flush(ticket))
             return
         future = self.loop.create_future()
         self._unflushed.append((ticket, future))
         if not self._flushing:
             self._flush_next()
         await future
+
+    def start_flush(self, ticket: int) -> asyncio.Future[None]:
+        """Start the disk work for `ticket`. It continues even if no put waits for the result.
+
+        A canceled put needs this too, because the consumer may receive only flushed items.
+        """
+        job = self._threads.start(self._queue._await_flush, ticket)
+        job.add_done_callback(asyncio.Future.exception)  # Keep asyncio from logging an error.
+        return job
 
     def _flush_next(self) -> None:
         """Start one flush for all waiting puts, and pass its outcome to each of them.

@@ -7,6 +7,7 @@ policy. `put_many()` always performs both steps in a thread.
 """
 
 import asyncio
+import contextlib
 import contextvars
 import functools
 import weakref
@@ -146,8 +147,13 @@ class AsyncQueue[T = bytes]:
             def claim(left: float) -> tuple[int, int | None]:
                 return self.queue._claim(body, headers, left, key, delay)
 
+            def flush_anyway(claimed: tuple[int, int | None]) -> None:
+                if claimed[1] is not None:
+                    with contextlib.suppress(RuntimeError):  # The event loop has ended.
+                        coordinator.start_flush(claimed[1])
+
             turn = Turn(deadline, 1, len(body), key is not None)
-            claimed = await self._claim_in_order(turn, claim, try_now)
+            claimed = await self._claim_in_order(turn, claim, try_now, flush_anyway)
         seq, ticket = claimed
         if ticket is not None:
             await coordinator.flushed(ticket)
@@ -288,21 +294,24 @@ class AsyncQueue[T = bytes]:
         turn: Turn,
         claim: Callable[[float], R],
         try_now: Callable[[], R | None] = lambda: None,
+        on_canceled_write: Callable[[R], None] = lambda result: None,
     ) -> R:
         """Wait for earlier puts, then write to the queue and return the result of the write.
 
         `try_now()` writes without blocking. If it cannot, it returns None, and `claim(seconds)` is
         called in a thread, where it waits up to `seconds` for free space or a lock. That call is
         repeated until `turn.deadline`, after which its Full or LockTimeout exception propagates.
+        If this call is canceled but `claim()` succeeds, `on_canceled_write()` gets the result.
         """
         coordinator = self._get_coordinator()
         coordinator.join(turn)
         job: asyncio.Future[R] | None = None
 
         def leave(finished: asyncio.Future[R] | None) -> None:
-            if finished is not None:
-                finished.exception()  # Retrieve any error, or asyncio would log it as unhandled.
             coordinator.leave(turn)
+            # Retrieve any error, or asyncio would log it as unhandled.
+            if finished is not None and finished.exception() is None:
+                on_canceled_write(finished.result())
 
         try:
             try:
@@ -321,7 +330,8 @@ class AsyncQueue[T = bytes]:
                 job = self._threads.start(contextvars.copy_context().run, attempt, wait)
                 try:
                     await asyncio.wait([job])  # Unlike `await job`, this never cancels the future.
-                    return job.result()
+                    finished, job = job, None
+                    return finished.result()
                 except (Full, LockTimeout) as error:
                     if next_wait(turn.deadline) == 0:
                         if not yields:

@@ -311,6 +311,32 @@ def test_cancelling_a_put_that_waits_for_capacity(open_queue: OpenQueue) -> None
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("durability", ["group", "sync"])
+def test_a_canceled_put_flushes_the_item_that_it_has_added(spool: Path, durability: str) -> None:
+    class SlowWrite(mpqueue.Queue):
+        def _claim(self, body: bytes, headers: None, timeout: float | None, *rest: Any) -> Any:
+            if timeout is None:
+                return None  # Make the put continue in a thread.
+            writing.set()
+            canceled.wait()
+            return super()._claim(body, headers, timeout, *rest)
+
+    async def main() -> None:
+        async with AsyncQueue(SlowWrite(spool, durability=durability)) as q:
+            put = asyncio.create_task(q.put(b"job"))
+            await asyncio.to_thread(writing.wait)
+            put.cancel()
+            await asyncio.wait([put])
+            canceled.set()
+            while not (stats := q.queue.stats()).depth or stats.unsynced_items:
+                await asyncio.sleep(0.001)
+            with q.queue.consumer() as consumer:
+                assert consumer.take(0) == b"job"
+
+    writing, canceled = threading.Event(), threading.Event()
+    asyncio.run(main())
+
+
 @pytest.mark.parametrize("how", ["queue", "handle"])
 def test_close_interrupts_blocked_puts(open_queue: OpenQueue, how: str) -> None:
     async def main() -> None:
