@@ -503,15 +503,14 @@ void mpq_dedup_release_lost(struct mpq_queue *queue, struct mpq_lost_key lost)
     mpq_dedup_release_range(queue, lost.seq, lost.seq + 1);
     if (!lost.moved)
         return;
-    /* If the frame's body checksum failed, either its key or its original seq may be wrong.
-     * Therefore release two table entries: the one with the original seq (here), and the one with
-     * the frame's key (below). Releasing the wrong entry at worst lets one other item be put twice.
-     * Missing the right entry is worse, because a new put of the lost item would be discarded as a
-     * duplicate. */
-    if (lost.uncertain) {
-        mpq_dedup_release_range(queue, lost.original_seq, lost.original_seq + 1);
+    /* Release two table entries: the one with the original seq (here), and the one with the frame's
+     * key (below). They differ if `mpqueue import` has returned the item to this queue. If the
+     * frame's body checksum failed, either value may be wrong. Releasing the wrong entry at worst
+     * lets one other item be put twice. Missing the right entry is worse, because a new put of the
+     * lost item would be discarded as a duplicate. */
+    mpq_dedup_release_range(queue, lost.original_seq, lost.original_seq + 1);
+    if (lost.uncertain)
         lost.original_seq = lost.seq;
-    }
     uint64_t position;
     const uint64_t number = mpq_dedup_find(queue, lost.hash, lost.original_seq,
                                            queue->initial_options.key_window, &position);

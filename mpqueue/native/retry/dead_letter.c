@@ -31,6 +31,7 @@
 #include "shm/wait.h"
 #include "log/frame.h"
 #include "log/segment_delete.h"
+#include "producer/dedup.h"
 #include "producer/dedup_file.h"
 #include "ack/attempts.h"
 #include "ack/ack.h"
@@ -280,20 +281,25 @@ static mpq_status release_key(struct mpq_consumer *consumer, uint64_t seq,
                               const struct mpq_item_in *item, struct mpq_error *error)
 {
     size_t length;
+    const uint64_t original = mpq_original_seq(consumer->queue, item->ext, item->ext_length, seq);
     /* Keep a key that `mpqueue import` generated, so that repeating the import does not add the
-     * item again. */
-    if (mpq_extension_find(item->ext, item->ext_length, MPQ_EXT_IMPORT_KEY, &length) != nullptr)
+     * item again. If the item was first put into this queue, release the key of that put. */
+    if (mpq_extension_find(item->ext, item->ext_length, MPQ_EXT_IMPORT_KEY, &length) != nullptr) {
+        MPQ_GUARD_OR_RETURN(guard, consumer->queue, error);
+        if (original != seq)
+            mpq_dedup_release_range(consumer->queue, original, original + 1);
+        MPQ_GUARD_DISARM(&guard);
         return MPQ_OK;
+    }
     const uint8_t *key = mpq_extension_key(item->ext, item->ext_length, &length);
     if (key == nullptr || consumer->queue->dedup == nullptr)
         return MPQ_OK;
     /* Release the deduplication key only if it still belongs to this item, and not to a later put
      * with the same key. The deduplication window lists the key under the seq that the item had
-     * when it was first put, even if the item has since been requeued. */
-    seq = mpq_original_seq(consumer->queue, item->ext, item->ext_length, seq);
-    /* cursor_mutex protects the `keys` file, which mpq_reclaim() also writes. */
+     * when it was first put, even if the item has since been requeued.
+     * cursor_mutex protects the `keys` file, which mpq_reclaim() also writes. */
     pthread_mutex_lock(&consumer->cursor_mutex);
-    const mpq_status status = mpq_dedup_release(consumer->queue, key, length, seq, error);
+    const mpq_status status = mpq_dedup_release(consumer->queue, key, length, original, error);
     pthread_mutex_unlock(&consumer->cursor_mutex);
     return status;
 }

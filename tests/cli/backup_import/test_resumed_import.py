@@ -24,6 +24,26 @@ def test_a_dead_letter_is_imported_again_only_if_it_has_a_key(spool: Path, key: 
         assert len(q) == (key is not None)
 
 
+@pytest.mark.each_value
+@pytest.mark.parametrize("removal", ["dead_letter", "purge", "ack"])
+def test_the_key_of_a_returned_item_is_released_like_any_other(spool: Path, removal: str) -> None:
+    with mpqueue.Queue(spool, key_window=10) as q:
+        q.put_many([b"done", b"job"], keys=["done", "job"])
+        assert run_cli("get", spool).returncode == 0
+        data = run_cli("get", spool, "--jsonl").stdout
+        assert run_cli("import", spool, stdin=data).returncode == 0
+        if removal == "purge":
+            q.purge()
+        else:
+            with q.consumer() as consumer:
+                getattr(consumer.reserve(), removal)()
+    with mpqueue.Queue(spool) as q:
+        q.put_many([b"done", b"job"], keys=["done", "job"])
+        with q.consumer() as consumer:
+            bodies = [item.body for item in consumer.drain(ack="on_read")]
+    assert bodies == ([] if removal == "ack" else [b"job"])
+
+
 def test_the_remedy_for_an_oversized_item_is_to_raise_the_limit(spool: Path) -> None:
     with mpqueue.Queue(spool) as source:
         source.put_many([b"small", bytes(200)])
