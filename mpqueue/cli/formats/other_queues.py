@@ -49,10 +49,15 @@ def read(path: str, table: str | None) -> Iterator[ForeignItem]:
     if the format is not recognized, in some cases only during the iteration.
     """
     found = Path(path)
-    if (found / "info").is_file():
-        return _convert_errors(path, _persistqueue(found))
-    if (found / "info.json").is_file() or any(found.glob("q[0-9][0-9][0-9][0-9][0-9]")):
-        return _convert_errors(path, _queuelib(found))
+    is_persistqueue = (found / "info").is_file()
+    if is_persistqueue or (found / "info.json").is_file() or any(found.glob("q" + "[0-9]" * 5)):
+        others = sorted(filter(_is_database, found.iterdir()))
+        if others:
+            raise UsageError(
+                f"{path} contains both a file queue and the database {others[0].name}; move that "
+                "file to another directory, and import the two separately"
+            )
+        return _convert_errors(path, (_persistqueue if is_persistqueue else _queuelib)(found))
     database = found / "data.db" if found.is_dir() else found
     files = set(found.iterdir()) - {database} if found.is_dir() else ()
     if others := sorted(filter(_is_database, files)):

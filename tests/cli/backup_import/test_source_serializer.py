@@ -45,3 +45,12 @@ def test_a_directory_with_a_second_database_is_refused(tmp_path: Path) -> None:
             connection.execute("CREATE TABLE queue_default (_id, data, timestamp)")
     with pytest.raises(UsageError, match=r"contains the database mail\.db"):
         other_queues.read(str(tmp_path), None)
+
+
+@pytest.mark.parametrize("name", ["info", "info.json", "q00000"])
+def test_a_directory_with_a_file_queue_and_a_database_is_refused(tmp_path: Path, name: str) -> None:
+    (tmp_path / name).touch()
+    with closing(sqlite3.connect(tmp_path / "data.db")) as connection:
+        connection.execute("CREATE TABLE queue_default (_id, data, timestamp)")
+    with pytest.raises(UsageError, match=r"both a file queue and the database data\.db"):
+        other_queues.read(str(tmp_path), None)
