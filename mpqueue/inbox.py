@@ -33,7 +33,7 @@ import math
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple, Self
 
 from mpqueue._checks import inbox_blocks, uncommitted, unwinding
@@ -45,7 +45,7 @@ from mpqueue._core.consumer import Consumer, Item
 from mpqueue._core.queue import Queue
 from mpqueue._model import extension, layout
 from mpqueue._model.once import CHECK, digest, valid_id
-from mpqueue._native import body_of, interrupts
+from mpqueue._native import interrupts
 from mpqueue._sinks.sql import adapters, database
 from mpqueue._sinks.sql.commit_counters import (
     CommitCounters,
@@ -396,7 +396,7 @@ class Inbox:
                 on_entry = id(sys.exception())
                 pending = inbox_blocks.WatchedItems(fresh.values())
                 undoing = self._undoing(bool(given and not fresh), lambda: not pending._is_used)
-                with self._refusing_copies(fresh), undoing:
+                with retries.refusing_copies(self._consumer.queue._files_uuid, fresh), undoing:
                     yield pending
                 if (error := unwinding.hidden_by_close(on_entry)) is not None:
                     raise error
@@ -503,36 +503,6 @@ class Inbox:
         yield
         if is_duplicate and is_unaware():
             self._database.end_savepoint("ROLLBACK TO SAVEPOINT mpqueue_duplicate")
-
-    @contextlib.contextmanager
-    def _refusing_copies(self, identities: Container[str]) -> Iterator[None]:
-        """Inside the block, refuse puts that reuse the `once-id` of an item being processed.
-
-        The inbox would later discard such a new item as a duplicate. `identities` has the result of
-        `pipeline.identity()` for each item that is being processed.
-        """
-
-        def check(queue: Any, body: Any, headers: Mapping[str, str]) -> None:
-            # Refuse the put if it has the `once-id` of an item being processed and goes into the
-            # same queue. If mpqueue generated the `once-id` (the `once-check` header shows that),
-            # refuse it for other queues too. The copy could later come back to this queue and be
-            # discarded because of an ID that the application never chose.
-            same_queue = queue._files_uuid == self._consumer.queue._files_uuid
-            if (same_queue or CHECK in headers) and valid_id(body_of(body), headers) in identities:
-                raise ValueError(
-                    f"{queue.path}: this put has the `once-id` header of the item being processed, "
-                    "so this inbox would discard the copy as a duplicate if the copy reached its "
-                    "queue; nothing was put. Raise an exception to retry the item, or copy it with "
-                    "mpqueue.pipeline.put()"
-                )
-
-        previous = retries.checks.get()
-        retries.checks.set(active := [check])
-        try:
-            yield
-        finally:
-            active.clear()  # Also disable the check in asyncio tasks that inherited this list.
-            retries.checks.set(previous)
 
     def _key(self, item: Item[Any]) -> tuple[str, str]:
         return self._consumer.queue._files_uuid, identity(item)

@@ -15,12 +15,13 @@ import itertools
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from queue import Empty
 from typing import Any
 
 from mpqueue._checks import call_stack
+from mpqueue._native import body_of
 from mpqueue._util import log
 
 ADVICE = "Put it with a different key or, if you have an Item, retry it with item.nack(delay=...)"
@@ -38,9 +39,11 @@ class _PerThread(threading.local):
 
 
 this_thread = _PerThread()
-# Functions that raise ValueError if an inbox would discard a new item as a duplicate. The inbox
-# sets them while it processes an item, and check_put() calls them.
-checks: ContextVar[Iterable[Callable[..., None]]] = ContextVar("mpqueue_checks", default=())
+type _Processed = tuple[str, frozenset[str]]  # A queue's UUID, and the identities of its items.
+# The items of this thread's or task's running inbox block. The list is emptied when the block ends.
+_in_block: ContextVar[list[_Processed]] = ContextVar("mpqueue_block")
+# The items of the last inbox block that has ended without an exception.
+_after_block: ContextVar[_Processed] = ContextVar("mpqueue_last", default=("", frozenset()))
 # Identifies the item that this thread or task read last, and is presumably still processing. Items
 # without a deduplication key are ignored. record_read() sets the value, and new tasks and
 # asyncio.to_thread() inherit it.
@@ -168,10 +171,40 @@ def _is_job(uuid: str, seq: int) -> bool:
     return (job.startswith(uuid) and f" {seq} " in f"{job} ") or is_piped_job(uuid, seq)
 
 
+@contextlib.contextmanager
+def refusing_copies(uuid: str, identities: Iterable[str]) -> Iterator[None]:
+    """Make check_put() refuse copies of the items that an inbox processes during the block.
+
+    `uuid` identifies the inbox's queue. `identities` has `pipeline.identity()` of each item.
+    """
+    previous, pair = _in_block.get([]), (uuid, frozenset(identities))
+    _in_block.set(active := [pair])
+    try:
+        yield
+    finally:
+        active.clear()  # Also end the block for the asyncio tasks that inherited this list.
+        _in_block.set(previous)
+    _after_block.set(pair)
+
+
 def check_put(queue: Any, body: Any, headers: Mapping[str, str]) -> None:
     """Raise ValueError if the caller's inbox would discard the new item as a duplicate."""
-    for check in checks.get():
-        check(queue, body, headers)
+    from mpqueue._model.once import CHECK, valid_id
+
+    # If mpqueue generated the `once-id`, the application has not chosen to have the copy discarded.
+    # Refuse it for other queues too, from which it could come back, and also after the block.
+    is_generated, uuid = CHECK in headers, queue._files_uuid
+    refused = [ids for source, ids in _in_block.get([]) if source == uuid or is_generated]
+    source, last = _after_block.get()
+    if source == uuid and is_generated:
+        refused.append(last)
+    if any(valid_id(body_of(body), headers) in each for each in refused):
+        raise ValueError(
+            f"{queue.path}: this put has the `once-id` header of an item that an inbox has "
+            "processed or is processing, so that inbox would discard the copy as a duplicate if "
+            "the copy reached its queue; nothing was put. Raise an exception inside once() to "
+            "retry the item, or copy it with mpqueue.pipeline.put()"
+        )
 
 
 @functools.lru_cache(256)

@@ -72,10 +72,16 @@ def statements(database: Database, outbox: str, table: str) -> list[str]:
         setup = [
             f'DROP {kind} IF EXISTS main."{stem}_{suffix}"'
             for stem in (mirror.prefix, *(text(row[0]) for row in earlier))
-            for kind, suffixes in (("TRIGGER", _TRIGGERS), ("TABLE", _TABLES))
+            for kind, suffixes in (("TRIGGER", _TRIGGERS), ("TABLE", _TABLES), ("INDEX", ["blobs"]))
             for suffix in suffixes
         ]
         setup += mirror.tables()
+    # Incremental blob I/O fires no trigger, but SQLite refuses it for an indexed column. The index
+    # matches no row, so it takes no space. See https://www.sqlite.org/c3ref/blob_open.html.
+    query = "SELECT name FROM pragma_table_info(?, 'main') WHERE type LIKE '%BLOB%' AND NOT pk"
+    if blobs := ", ".join(identifier(text(row[0])) for row in database.read(query, [table])):
+        index = f'main."{mirror.prefix}_blobs"'
+        setup.append(f'CREATE INDEX IF NOT EXISTS {index} ON "{table}" ({blobs}) WHERE 0')
     return setup + [f'CREATE TRIGGER main."{name}" {sql}' for name, sql in triggers.items()]
 
 

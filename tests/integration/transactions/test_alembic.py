@@ -1,10 +1,12 @@
 """A migration that Alembic generates does not drop mpqueue's tables."""
 
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 import sqlalchemy
-from alembic.autogenerate import compare_metadata
+from alembic.autogenerate import compare_metadata, produce_migrations
 from alembic.migration import MigrationContext
 
 from conftest import OpenQueue
@@ -38,6 +40,19 @@ def test_autogenerate_drops_only_the_applications_tables(
     engine.dispose()
 
     assert {(kind, each.name) for kind, each in changes} == {("remove_table", x) for x in own}
+
+
+def test_autogenerate_keeps_the_index_on_watched_blobs(tmp_path: Path) -> None:
+    engine, metadata = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/db"), sqlalchemy.MetaData()
+    sqlalchemy.Table("files", metadata, sqlalchemy.Column("content", sqlalchemy.LargeBinary))
+    metadata.create_all(engine)
+    with closing(sqlite3.connect(tmp_path / "db")) as connection:
+        connection.execute("PRAGMA journal_mode=WAL")
+        Outbox(connection).watch("files")
+    with engine.connect() as database:
+        migration = produce_migrations(MigrationContext.configure(database), metadata)
+    engine.dispose()
+    assert migration.upgrade_ops.ops == []
 
 
 def test_autogenerate_keeps_the_table_of_a_store(tmp_path: Path) -> None:

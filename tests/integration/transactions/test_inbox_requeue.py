@@ -1,9 +1,12 @@
-"""An inbox warns if it skips an item that was requeued after it had been applied."""
+"""An inbox does not silently skip an item that is meant to run again."""
+
+from pathlib import Path
 
 import pytest
 
 from conftest import OpenQueue
 from databases import Backend
+from mpqueue import Queue, pipeline
 from mpqueue.inbox import Inbox
 
 
@@ -29,3 +32,20 @@ def test_only_a_skipped_requeued_item_causes_a_warning(
         with inbox.once(consumer.reserve()) as fresh:
             assert fresh != is_applied
     assert sum("put a new item" in each for each in caplog.messages) == warnings
+
+
+def test_a_copy_into_the_same_queue_is_also_refused_after_the_block(
+    sqlite: Backend, open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    q = open_queue()
+    with Queue(tmp_path / "other") as other, other.consumer() as upstream:
+        other.put(b"poll")
+        pipeline.forward(upstream.reserve(), q, b"poll")
+        with q.consumer() as consumer, Inbox(sqlite.connect(), consumer) as inbox:
+            with inbox.once(item := consumer.reserve()) as fresh:
+                assert fresh
+            with pytest.raises(ValueError, match="would discard the copy"):
+                q.put(item.body, headers=item.headers)
+            other.put(item.body, headers=item.headers)
+            q.put(b"another job", headers=item.headers)
+        assert (len(q), len(other)) == (1, 1)

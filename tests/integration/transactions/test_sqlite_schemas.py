@@ -38,6 +38,23 @@ SCHEMAS = [
 ]
 
 
+@pytest.mark.parametrize("change", ["ADD COLUMN b BLOB", "RENAME TO u"])
+def test_incremental_blob_writes_are_refused(tmp_path: Path, change: str) -> None:
+    table, column = ("u", "a") if "RENAME" in change else ("t", "b")
+    with contextlib.closing(sqlite3.connect(tmp_path / "database")) as connection:
+        connection.executescript("PRAGMA journal_mode=WAL; CREATE TABLE t (a BLOB)")
+        Outbox(connection).watch("t")
+        connection.execute(f"ALTER TABLE t {change}")
+        Outbox(connection).watch(table)
+        connection.execute(f"INSERT INTO {table} ({column}) VALUES (zeroblob(3))")
+        with pytest.raises(sqlite3.OperationalError, match="cannot open indexed column"):
+            connection.blobopen(table, column, 1)
+        with connection.blobopen(table, column, 1, readonly=True) as blob:
+            assert blob.read() == bytes(3)
+        indexes = connection.execute(f"SELECT name FROM pragma_index_list('{table}')").fetchall()
+        assert indexes == [(f"mpqueue_outbox_{table}_blobs",)]
+
+
 @pytest.mark.parametrize("schema", SCHEMAS)
 def test_replaced_rows_are_reported(tmp_path: Path, schema: str) -> None:
     if "STRICT" in schema:
