@@ -273,9 +273,11 @@ class Prober:
 
         state = found.state
         if watch.is_skipped(found.bases) and watch.sink != state.sink:
-            # The records were sent to another sink, and --acked skip declared that this sink does
-            # not need them. Report the whole range as present.
-            return watch, watch.until
+            # The records were sent to another address, and --acked skip has declared that a new
+            # sink does not need them. Report them as present, unless only the address is new.
+            if not self._has_followed(watch, state):
+                return watch, watch.until
+            watch = watch._replace(sink=state.sink)
         if (watch.uuid, watch.name) == (self._queue.uuid, state.name) or (
             self._sink._shared_with_backups
         ):
@@ -299,6 +301,13 @@ class Prober:
         except SinkRefused:
             return watch, 0
         return watch._replace(receipt=self._sink.receipt or 0), position_of(last)
+
+    def _has_followed(self, watch: Watch, state: State) -> bool:
+        """Return whether the address has just changed to one with the original queue's records."""
+        if watch.shared_until and self._file.state.sink != state.sink:
+            with suppress(SinkRefused):
+                return self._look_up(watch.uuid, state, watch.name, highest=True) > watch.after
+        return False
 
     def _require_skip(self, error: SinkError, state: State, problem: str) -> None:
         """Raise `error`, unless --acked skip applies to it.
@@ -596,7 +605,7 @@ class Prober:
         # needs no `Watch` for them until they are to be counted as lost.
         is_pending = self._sink._shared_with_backups and choice != "resend"
         if self.originals and doubt is not Doubt.FORMER_PRIMARY and not is_pending:
-            self.originals.note_doubt(uuid, name, self._sink._count_after_receipt(), choice)
+            self.originals.note_doubt(uuid, name, doubt, self._sink._count_after_receipt(), choice)
         if choice:
             self._run.on_choice(self._sink_problem)
         return choice

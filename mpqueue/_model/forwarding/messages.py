@@ -98,6 +98,8 @@ class Doubt(enum.Enum):
     UNREAD = "the sink may have lost items that were not read (name {}, UUID {})"
     INCOMPLETE = "the sink may be an incomplete copy (name {}, UUID {})"
     REPLICAS = "replicas other than the leader may lack items (name {}, UUID {})"
+    # The sink offset does not cover these items, so it does not limit their number.
+    NEWEST = "the sink may have lost the newest items from after the backup (name {}, UUID {})"
     # This loss can affect every UUID and name of the queue, as after the truncation of a table.
     STORAGE = "the sink may have lost items that were not read"
     FORMER_PRIMARY = "the server may be a former primary"

@@ -15,6 +15,7 @@ from itertools import product
 from mpqueue._model.forwarding.bases import Bases, Watch, checked
 from mpqueue._model.forwarding.forward_file import State
 from mpqueue._model.forwarding.ledger import Position, Span, count_possible, offset_of, position_of
+from mpqueue._model.forwarding.messages import Doubt
 
 Checked = tuple[Watch, Position | None]
 """A `Watch`, and the position up to which the sink has its records."""
@@ -40,27 +41,34 @@ class Originals:
         self.places = list(product(self._epochs, names))
         """Each pair of a UUID and a name under which the original may have sent records."""
         self._known: dict[tuple[str, str], Watch] = {}
-        self._seen: set[tuple[str, str]] = set()  # The places where this probe has found records.
+        self._seen: dict[tuple[str, str], Position] = {}  # The last record that this probe found.
         self._lost: set[tuple[str, str]] = set()
 
     def note_last(self, uuid: str, name: str, last: Position) -> None:
         """Note that the sink has had the original's records up to the position `last`."""
         if last > self._after:
-            self._seen.add((uuid, name))
+            self._seen[uuid, name] = last
             self._extend(uuid, name, last, self._state.sink)
 
-    def note_doubt(self, uuid: str, name: str, records: int, choice: str | None) -> None:
+    def note_doubt(
+        self, uuid: str, name: str, doubt: Doubt, records: int, choice: str | None
+    ) -> None:
         """Note that the sink may have lost records under `uuid` and `name`.
 
         `choice` is the value of --acked that answers the report, or None. `records` is an upper
         bound on the records that the sink has stored since the backup. It is needed if the loss has
-        erased the sink offset.
+        erased or lowered the sink offset.
         """
-        if (place := (uuid, name)) not in self.places or choice == "skip":
+        if (place := (uuid, name)) not in self.places:
+            return
+        if choice == "skip":
+            if doubt is Doubt.NEWEST:  # Discard the estimate of the run that reported this loss.
+                self._known.pop(place, None)
+                self.note_last(uuid, name, self._seen.get(place, 0))
             return
         if choice == "resend":
             self._lost.add(place)
-        if records and place not in self._seen:
+        if records and (doubt is Doubt.NEWEST or place not in self._seen):
             self._extend(uuid, name, self._after + records, self._state.sink)
 
     def absorb(self, watches: Iterable[Watch]) -> list[Watch]:
@@ -86,7 +94,7 @@ class Originals:
         examined = {(base.uuid, base.name or self._state.name) for base in checked(bases)}
         # The backup's receipt reveals a loss that happened before this run. It belongs to the
         # original's UUID and name. If `bases` has those, the sink has already evaluated it.
-        has_receipt = self._after and before.sink == self._state.sink
+        has_receipt = before.sink == self._state.sink
         owner = next(iter(self._epochs), ""), before.name
         for watch in self._known.values():
             if (place := (watch.uuid, watch.name)) in self._lost:

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from mpqueue._model.forwarding.ledger import NO_EVIDENCE
+from mpqueue._model.forwarding.messages import Doubt
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats import consumers, evidence, marker, retention, rollback
 from mpqueue.forward.nats.chain import end_of_chain
@@ -65,6 +66,8 @@ class Checker(Connection):
         baseline = baseline._replace(last_stored=self._last_stored)
         found, receipt = await self._find_end(last, saved, seen)
         gaps = await self._find_older_gaps(last, found or NO_OFFSET, saved, seen) if last else []
+        if last and self._source.from_backup and seen.receipt:
+            await self._check_end_after_backup(last, seen)
         anchor = await read_anchor(self._messages, last, found, before.anchor, self._offset_read)
         if await self._read_marker() != marker_time:
             raise SinkUnavailable(f"the stream {self._stream} was changed during a check")
@@ -379,6 +382,24 @@ class Checker(Connection):
             missing = await search.list_missing(list_deleted, until, self._readers_remove)
             gap = gap if self._must_resend(seen, gap, missing) else None
         return [each for each in (due, gap) if each]
+
+    async def _check_end_after_backup(self, last: Any, seen: Evidence) -> None:
+        """Raise SinkRefused if messages after `last` may be lost and --acked was not passed.
+
+        A restored queue does not know how far the original queue had sent, so the subject cannot
+        appear too short. Only the stream's later sequence numbers reveal such a loss.
+        """
+        is_lost = self._removals.has_lost(last.seq + 1)
+        if not is_lost and seen.suspect and not self._readers_remove:
+            deleted = (await self._removals.deleted(self._state))[1]
+            is_lost = any(seq > last.seq for seq in deleted or ())
+        if is_lost and self._source.acked(Doubt.NEWEST) is None:
+            raise self._refusal(
+                f"the stream {self._stream} lacks messages after message {last.seq}, and "
+                f"{seen.reason}. They may be items that the original queue sent after the backup. "
+                "Pass --acked resend to count those items as lost, or --acked skip if the missing "
+                f"messages did not have the subject {self._subject}"
+            )
 
     def _must_resend(self, seen: Evidence, gap: Gap | None, missing: Missing) -> bool:
         """Return whether the operator chose to resend the items whose messages have disappeared.

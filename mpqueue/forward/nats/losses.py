@@ -107,6 +107,11 @@ class Removals:
         """
         return _native.xxh64(f"{leader} {self._lost}".encode())
 
+    @property
+    def last_lost(self) -> int:
+        """The highest stream sequence number that is listed as lost, or 0."""
+        return self._lost[-1] if self._lost else 0
+
     def has_lost(self, first: int) -> bool:
         """Return whether a message with a stream sequence number >= `first` is listed as lost."""
         return bool(self._lost) and self._lost[-1] >= first

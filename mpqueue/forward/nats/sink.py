@@ -125,7 +125,9 @@ class NatsSubject(Checker):
         return any(self._run(self._messages.ends_with_other_item(each, seq)) for each in expected)
 
     def _count_after_receipt(self) -> int:
-        return Receipt.unpack(self.receipt).count_after(self._state.last_seq)
+        # NATS 2.9 lowers the last sequence number when it loses the newest messages.
+        end = max(self._state.last_seq, self._removals.last_lost)
+        return Receipt.unpack(self.receipt).count_after(end)
 
     def _next_batch(self, records: Sequence[Record]) -> Sequence[Record]:
         return retention.before_oversized(records, self._size_max) or records[:1]

@@ -3,6 +3,7 @@
 In each test, the loss happens before the restored queue's first run.
 """
 
+import os
 import re
 from pathlib import Path
 from typing import Any
@@ -214,3 +215,56 @@ def test_a_partition_that_was_created_after_the_backup(
     forward_once(url, "--trust-backup", path=copy, code=7 if truncated else 0)
     if truncated:
         assert lost_in(forward_once(url, "--acked=resend", path=copy, code=5)) >= LATER
+
+
+@pytest.mark.parametrize("truncated", [False, True])
+def test_a_backup_from_before_the_first_item(
+    schema: Schema, forward_once: ForwardOnce, tmp_path: Path, truncated: bool
+) -> None:
+    (q, url, client), copy = schema, tmp_path / "copy"
+    forward_once(url)
+    back_up_and_continue(q, forward_once, url, copy)
+    if truncated:
+        client.execute("TRUNCATE mpq_message")
+    assert lost_in(forward_once(url, path=copy, code=5 * truncated)) == LATER * truncated
+    assert lost_in(forward_once(url, path=copy)) == 0
+
+
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+def test_a_new_address_after_a_switch_of_brokers(
+    broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    q, copy, alias = open_queue(), tmp_path / "copy", broker.url.replace("127.0.0.1", "localhost")
+    q.put(b"before")
+    forward_once(f"file:{tmp_path}/out")
+    forward_once(broker.url, "--acked=skip")
+    back_up_and_continue(q, forward_once, broker.url, copy)
+    with mpqueue.Queue(copy) as restored:
+        restored.put(b"new")
+    for url in broker.url, alias:
+        assert lost_in(forward_once(url, "--trust-backup", path=copy)) == 0
+    with broker.client() as client:
+        client.delete(f"mpq:spool:{q.uuid}")
+    assert lost_in(forward_once(alias, path=copy, code=5)) == LATER
+
+
+@pytest.mark.parametrize("choice", ["resend", "skip"])
+def test_a_corrupt_stream_that_lacks_its_newest_messages(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path, choice: str
+) -> None:
+    q, copy = open_queue(), tmp_path / "copy"
+    q.put(b"before")
+    forward_once(nats.url, "--create")
+    mpqueue.backup(q.path, copy)
+    q.put_many([bytes(10_000)] * 10)
+    forward_once(nats.url)
+    nats.process.terminate()  # The server saves its index.
+    nats.process.wait()
+    (block,) = nats.directory.glob("data/**/msgs/*.blk")
+    os.truncate(block, 25_000)  # This keeps two of the later messages.
+    nats.start()
+    assert "after the backup" in forward_once(nats.url, "--trust-backup", path=copy, code=7)
+    code = 5 if choice == "resend" else 0
+    output = forward_once(nats.url, "--trust-backup", f"--acked={choice}", path=copy, code=code)
+    assert lost_in(output) in ((10, 11) if code else (0,))
+    assert lost_in(forward_once(nats.url, path=copy)) == 0
