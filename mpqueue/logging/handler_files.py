@@ -1,10 +1,11 @@
-"""Find the file objects in which a custom logging handler may have left buffered output.
+"""Find the open files of a logging handler that is not one of the standard ones.
 
 The search starts from the handler's *variables*: its attributes, and the global and enclosing
-variables that its code names. It is needed only for a handler that does not flush its own files.
+variables that its code names.
 """
 
 import dis
+import fcntl
 import functools
 import gc
 import inspect
@@ -25,9 +26,9 @@ from types import (
     ModuleType,
     NoneType,
 )
-from typing import Any
+from typing import Any, NamedTuple
 
-from mpqueue._util import compressed
+from mpqueue._util import compressed, linux
 
 _BUFFERED = io.BufferedWriter, io.BufferedRandom
 _FILE_TYPES = io.TextIOWrapper, *_BUFFERED, io.FileIO
@@ -41,6 +42,15 @@ _REFERENTS_MAX = 1024  # An lru_cache has three referents per entry, and 128 ent
 _SAMPLE = 32  # A container is skipped if this many elements at each of its ends have no file.
 
 
+class File(NamedTuple):
+    """A file object that a handler may write."""
+
+    file: Any
+    # Whether the listener may flush the file. A file inside another object may belong to another
+    # thread, so it is flushed only if it is thread-safe, which a compressor is not.
+    may_flush: bool
+
+
 def is_custom(handler: object) -> bool:
     """Return whether `handler` may write to other files than its `stream`."""
     module = type(handler).__module__
@@ -49,42 +59,23 @@ def is_custom(handler: object) -> bool:
     return not isinstance(getattr(handler, "stream", None), (*_FILE_TYPES, io.StringIO, NoneType))
 
 
-def flush_files(handler: object) -> None:
-    """Flush the regular files and standard streams that are, or are inside, a handler's variables.
+def files_of(handler: object) -> list[File]:
+    """Return the regular files and standard streams that are, or are inside, a handler's variables.
 
-    Other pipes and sockets are left alone, because flushing them could block.
-
-    Raises:
-        OSError: A file cannot be written.
+    Other pipes and sockets are omitted, because flushing them could block.
     """
     classes = (each for each in type(handler).__mro__ if not _is_library(each.__module__))
     shared = (value for each in classes for value in _attributes(each))
     variables = list(_with_used_variables([*_attributes(handler), *shared]))
-    direct = [each for each in variables if _or_nothing(_as_flushable, each)]
-    others = (each for each in variables if each is not handler)
-    nested = [file for each in others for file in _or_nothing(_files_in, each, _DEPTH)]
-    # A nested file may belong to another thread, and a compressor is not thread-safe.
-    for file in {id(each): each for each in (*direct, *filter(_is_plain, nested))}.values():
-        if _is_output(file):
-            try:
-                file.flush()
-            except ValueError:  # Another thread has closed the file.
-                continue
-            except OSError as error:
-                error.filename = error.filename or getattr(file, "name", None)
-                raise
-
-
-def _as_flushable(value: Any) -> list[Any]:
-    kind = type(value)
-    is_file = issubclass(kind, _FILE_TYPES) or compressed.format_of(kind) in ("gzip", "zstd")
-    return [value] if is_file else []
-
-
-def _is_plain(file: Any) -> bool:
-    """Return whether `file` is of the kind that open() returns."""
-    binary = file.buffer if type(file) is io.TextIOWrapper else file
-    return type(binary.raw if type(binary) in _BUFFERED else binary) is io.FileIO
+    if any(each is call for each in variables for call in (os.write, os.writev, os.pwrite)):
+        # Any integer may be the descriptor. Syncing an unrelated file is harmless.
+        numbers = {1, 2, *(each for each in variables if type(each) is int)}
+        variables += map(_as_file, numbers)
+    # The console of a rich.logging.RichHandler can look up sys.stdout for each write.
+    console_file = getattr(getattr(handler, "console", None), "file", None)
+    others = (each for each in (console_file, *variables) if each is not handler)
+    found = [file for each in others for file in _or_nothing(_files_in, each, _DEPTH, True)]
+    return [each for each in found if _is_output(each.file)]
 
 
 def _is_output(file: Any) -> bool:
@@ -93,6 +84,26 @@ def _is_output(file: Any) -> bool:
         return file.writable() and (descriptor <= 2 or stat.S_ISREG(os.fstat(descriptor).st_mode))
     except Exception:  # The file is closed, detached or in memory.
         return False
+
+
+def _is_plain(file: Any) -> bool:
+    """Return whether `file` is of the kind that open() returns."""
+    binary = file.buffer if type(file) is io.TextIOWrapper else file
+    return type(binary.raw if type(binary) in _BUFFERED else binary) is io.FileIO
+
+
+def _as_file(number: int) -> io.FileIO | None:
+    """Return a file object that borrows the descriptor `number`, if that is open for writing."""
+    with suppress(OSError, ValueError, OverflowError):
+        if fcntl.fcntl(number, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY:
+            return _borrow(number, linux.descriptor_path(number), os.fstat(number).st_ino)
+    return None
+
+
+@functools.lru_cache(maxsize=256)
+def _borrow(number: int, path: str, inode: int) -> io.FileIO:
+    """Return the same object for the same file, because a new object means that a file is new."""
+    return io.FileIO(number, "w", closefd=False)
 
 
 def _or_nothing(search: Callable[..., list[Any]], *arguments: Any) -> list[Any]:
@@ -153,9 +164,13 @@ def _global_names(code: CodeType) -> frozenset[tuple[str, ...]]:
     """Return the global names that `code` reads, with their attributes, as in ("os", "write")."""
     names: list[list[str]] = []
     name: list[str] = []
+    in_except = False  # The compiler moves the `except` clauses to the end of the code.
     for instruction in dis.get_instructions(code):
+        in_except |= instruction.opname == "PUSH_EXC_INFO"
         if instruction.opname == "LOAD_GLOBAL":
-            names.append(name := [instruction.argval])
+            name = [instruction.argval]
+            if not (in_except and name == ["print"]):  # That is a diagnostic, not the output.
+                names.append(name)
         elif instruction.opname == "LOAD_ATTR":
             name.append(instruction.argval)
         elif instruction.opname != "EXTENDED_ARG":
@@ -180,19 +195,25 @@ def _slots(kind: type) -> list[MemberDescriptorType]:
     return [x for each in classes for x in each.values() if type(x) is MemberDescriptorType]
 
 
-def _files_in(value: Any, depth: int) -> list[Any]:
-    if issubclass(kind := type(value), _FILE_TYPES):
-        return [value]
-    if not depth or issubclass(kind, _LEAVES):
+def _files_in(value: Any, depth: int, is_direct: bool) -> list[File]:
+    """Search `value`. `is_direct` is false if it is an attribute of another object."""
+    if issubclass(kind := type(value), _LEAVES):
+        return []
+    if issubclass(kind, _FILE_TYPES) or compressed.format_of(kind) in ("gzip", "zstd"):
+        return [File(value, is_direct or _is_plain(value))]
+    if kind.__module__ in ("csv", "_csv"):  # A CSV writer refers to its file's write() method.
+        parts = gc.get_referents(getattr(value, "writer", value))
+        files = (each.__self__ for each in parts if type(each) in (BuiltinMethodType, MethodType))
+        return [found for each in files for found in _files_in(each, 0, is_direct)]
+    if not depth:
         return []
     if not issubclass(kind, _CONTAINERS):
-        # An object of a C type, such as csv.writer(), has referents instead of attributes.
-        parts = (_attributes(value) or gc.get_referents(value))[:_REFERENTS_MAX]
-        return [file for each in parts for file in _files_in(each, depth - 1)]
+        attributes = _attributes(value)[:_REFERENTS_MAX]
+        return [file for each in attributes for file in _files_in(each, depth - 1, False)]
     elements = dict.values(value) if issubclass(kind, dict) else value
-    if not any(_files_in(each, depth - 1) for each in _copy(elements, _SAMPLE)):
+    if not any(_files_in(each, depth - 1, is_direct) for each in _copy(elements, _SAMPLE)):
         return []
-    return [file for each in _copy(elements) for file in _files_in(each, depth - 1)]
+    return [file for each in _copy(elements) for file in _files_in(each, depth - 1, is_direct)]
 
 
 def _copy(elements: Any, at_each_end: int | None = None) -> list[Any]:

@@ -86,7 +86,7 @@ class QueueListener(logging.handlers.QueueListener):
     failure. The standard handlers, including `MemoryHandler`, are flushed after each record.
 
     Unless the queue's durability policy is "none", the listener syncs a handler's `stream` before
-    it acks a batch. For a custom handler, it syncs every file that the process writes sequentially.
+    it acks a batch. For a custom handler, it also looks for other files to flush and sync.
 
     During an outage, the failed handler is retried indefinitely while the others continue.
     If so many records wait for it that the other handlers get no new ones, the waiting records are

@@ -3,23 +3,21 @@
 A handler's flush() only passes the records to the kernel. Without a sync, a power cut could keep
 the acks and lose the records.
 
-A standard handler writes only its `stream`. A custom handler can write any file, for example
-through another logging library. After such a handler has run, every file that the process writes
-sequentially is therefore synced if it has changed. Python's audit events reveal the files that the
-handler has opened and closed again.
+A standard handler writes only its `stream`. The other files of a custom handler are found in three
+ways: in its variables (see `handler_files`), through Python's audit events when the handler opens
+them, and among the files that the process has open in append mode (see `appended_files`).
 """
 
 import errno
-import fcntl
 import os
 import stat
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
-from mpqueue._native import output_descriptors
 from mpqueue._sinks.files import line_files
 from mpqueue._util import descriptors, linux
 from mpqueue.logging import handler_files
+from mpqueue.logging.appended_files import AppendedFiles
 
 AUDIT_EVENTS = frozenset({"open", "os.link", "os.mkdir", "os.remove", "os.rename", "os.truncate"})
 _REMEMBERED_MAX = 4096
@@ -27,12 +25,6 @@ _HELD_MAX = 32  # The most descriptors to hold, because the application needs th
 
 # The descriptors that cannot be closed yet, by device and inode. See _sync_path().
 _locked: dict[tuple[int, int], descriptors.Descriptor] = {}
-
-
-class _Version(NamedTuple):
-    inode: int
-    size: int
-    mtime_ns: int
 
 
 class UnsyncedFiles:
@@ -46,27 +38,32 @@ class UnsyncedFiles:
         # release the application's locks on the file.
         self._held: list[tuple[Any, int]] = []
         self._custom: dict[int, Any] = {}  # The custom handlers that have run, by id().
-        # The paths of the process's output files before the first of those handlers ran. A handler
-        # may write and close one of them.
-        self._earlier: set[str] = set()
+        self._appended: AppendedFiles | None = None  # It is created when it is first needed.
+        self._found: dict[str, Any] = {}  # The file objects of those handlers, by their paths.
         # Each path that a handler has opened or created, and whether it may contain acked records.
         self._paths: dict[str, bool] = {}
         # The stream that each path had when its name was last synced. An inode number would not
         # reveal a rotation, because the new file can reuse the number of a deleted one.
         self._named: dict[str, object] = {}
-        self._versions: dict[str, _Version] = {}  # The state of each output file at its last sync.
+        self._versions: dict[str, object] = {}  # The state of each found file at its last sync.
         self._error: OSError | None = None  # The error that the next sync() must raise.
         self.pending = False  # Whether sync() may have a file to flush or sync.
         self.is_durable = True  # If this is false, the files are flushed but not synced.
 
     def add_custom_handler(self, handler: Any) -> None:
         """Record that a custom handler is about to run, and may write any file."""
-        if self.is_durable and not self._custom:
-            try:
-                self._earlier = set(_output_files())
-            except OSError as error:
-                self._error = error
-        self._custom[id(handler)], self.pending = handler, True
+        if id(handler) not in self._custom:
+            self._custom[id(handler)], self.pending = handler, True
+            if self.is_durable:
+                self._appended = self._appended or AppendedFiles()
+                self._add_found(handler_files.files_of(handler))  # The handler may close these.
+
+    def _add_found(self, files: list[handler_files.File]) -> None:
+        known = set(map(id, self._found.values()))
+        for file, _ in files:
+            if id(file) not in known and (descriptor := _regular_descriptor(file)) is not None:
+                with suppress(FileNotFoundError):  # Another thread has closed the file.
+                    self._found[linux.descriptor_path(descriptor)] = file
 
     def add_stream(self, stream: Any) -> bool:
         """Record that a handler has written to `stream`. Return whether that is a regular file."""
@@ -140,48 +137,57 @@ class UnsyncedFiles:
                 raise self._error
             if self.pending:
                 for handler in self._custom.values():
-                    handler_files.flush_files(handler)
-                outputs = _output_files() if self._custom and self.is_durable else {}
+                    _flush(files := handler_files.files_of(handler))
+                    if self.is_durable:
+                        self._add_found(files)
                 streams = {linux.descriptor_path(file) for _, file in self._held}
-                _sync_paths((self._paths.keys() | self._earlier) - outputs.keys() - streams)
-                for path in self._paths:  # A new file can reuse the inode number of the old one.
-                    self._versions.pop(path, None)
-                for path in outputs.keys() - streams:
-                    self._sync_output(path, outputs[path])
+                found = {path for path, file in self._found.items() if _is_open_at(file, path)}
+                _sync_paths(self._paths.keys() - streams - found | self._found.keys() - found)
+                for path in found:
+                    self._sync_found(path, self._found[path])
                 self._sync_streams()
+                if self._custom and self.is_durable and self._appended:
+                    self._sync_appended(self._appended, streams | found)
         finally:
             self.close()
 
-    def _sync_output(self, path: str, descriptor: int) -> None:
-        """Sync a file that the process has open, unless it is unchanged since its last sync."""
+    def _sync_appended(self, files: AppendedFiles, synced: set[str]) -> None:
+        """Sync the files in append mode that have changed, except those at the paths `synced`."""
+        for descriptor, path, is_new in files.changed():
+            try:
+                if path not in synced:
+                    _sync_descriptor(descriptor, path)
+                    if is_new:
+                        descriptors.try_sync(os.path.dirname(path))
+            except OSError as error:
+                if error.errno != errno.EBADF:  # Another thread may have closed the file.
+                    raise
+        # A handler that has opened a file in the same directory has probably rotated its log. Leave
+        # other files alone, because reopening one could release the application's lock on it.
+        directories = set(map(os.path.dirname, self._paths))
+        _sync_paths({each for each in files.closed if os.path.dirname(each) in directories})
+
+    def _sync_found(self, path: str, file: Any) -> None:
+        """Sync a file that was found in a handler's variables, unless it is unchanged."""
         try:
-            status = os.fstat(descriptor)
-            version = _Version(status.st_ino, status.st_size, status.st_mtime_ns)
-            if version == (previous := self._versions.get(path)):
-                return
-            appends = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND
-            # The kernel reports a write error only once for each open file description. The file
-            # may not be a log, so leave that report to its owner by opening the file again. That is
-            # unsafe for a file in append mode, which another thread may be about to lock.
-            if appends or not _sync_path(path):
-                _sync_descriptor(descriptor, path)
-            if not previous or previous.inode != version.inode or previous.size > version.size:
-                self._sync_name(path, after_rotation=bool(appends))
-            if linux.descriptor_path(descriptor) == path:
+            status = os.fstat(file.fileno())
+            version = status.st_ino, status.st_size, status.st_mtime_ns
+            is_stream = id(file) in self._streams
+            if not is_stream and self._versions.get(path) != version:
+                _sync_descriptor(file.fileno(), path)
+                self._sync_name(file, path)
                 _remember(self._versions, path, version)
-                return
-        except OSError as error:
-            if error.errno not in (errno.EBADF, errno.ENOENT):
+        except (ValueError, OSError) as error:
+            if isinstance(error, OSError) and error.errno != errno.EBADF:
                 raise
-        _sync_paths({path})  # Another thread has closed the file.
+            _sync_paths({path})  # Another thread has closed the file.
 
     def _sync_streams(self) -> None:
         try:
             for stream, file in reversed(self._held):
                 link, path = linux.descriptor_link(file), linux.descriptor_path(file)
-                if os.fstat(file).st_nlink and self._named.get(path) is not stream:
-                    self._sync_name(path, after_rotation=True)
-                    _remember(self._named, path, stream)
+                if os.fstat(file).st_nlink:
+                    self._sync_name(stream, path)
                 if _is_open_at(stream, link):
                     _sync_descriptor(stream.fileno(), path)
                 else:
@@ -189,17 +195,19 @@ class UnsyncedFiles:
         finally:
             self._forget_streams()
 
-    def _sync_name(self, path: str, after_rotation: bool) -> None:
-        """Sync the directory of a new file, and the newest rotated files if it may have any."""
+    def _sync_name(self, stream: object, path: str) -> None:
+        """If the stream is new, sync its file's directory and the newest rotated files."""
+        if self._named.get(path) is stream:
+            return
         # Another process, such as gzip, may have replaced a synced file with a compressed copy.
         # Sync the copy first, because any other sync can make the deletion of the original durable.
         rotated: list[str] = []
-        if after_rotation:
-            with suppress(FileNotFoundError, PermissionError):
-                rotated = line_files.names_of(path)[1 : 2 + len(self._held)]
+        with suppress(FileNotFoundError, PermissionError):
+            rotated = line_files.names_of(path)[1 : 2 + len(self._held)]
         for each in rotated:
             _sync_path(each)
         descriptors.try_sync(os.path.dirname(path))
+        _remember(self._named, path, stream)
 
     def _forget_streams(self) -> None:
         self._streams = {}
@@ -208,21 +216,22 @@ class UnsyncedFiles:
 
     def close(self) -> None:
         """Forget the files without syncing them."""
-        self._custom, self._earlier, self._paths = {}, set(), {}
+        self._custom, self._found, self._paths = {}, {}, {}
         self._error, self.pending = None, False
         self._forget_streams()
 
 
-def _output_files() -> dict[str, int]:
-    """Return a descriptor of each regular file that this process writes sequentially, by path."""
-    found = {}
-    for descriptor in output_descriptors():
-        with suppress(FileNotFoundError):  # Another thread has closed the file.
-            found[linux.descriptor_path(descriptor)] = descriptor
-    return found
+def _flush(files: list[handler_files.File]) -> None:
+    for file in (each.file for each in files if each.may_flush):
+        try:
+            with suppress(ValueError):  # Another thread has closed the file.
+                file.flush()
+        except OSError as error:
+            error.filename = error.filename or getattr(file, "name", None)
+            raise
 
 
-def _remember[T](table: dict[str, T], path: str, value: T) -> None:
+def _remember(table: dict[str, object], path: str, value: object) -> None:
     if len(table) >= _REMEMBERED_MAX:
         table.clear()
     table[path] = value
@@ -260,14 +269,14 @@ def _sync_paths(paths: set[str]) -> None:
         descriptors.try_sync(directory)
 
 
-def _sync_path(path: str) -> bool:
-    """Sync `path` if it is a regular file that this process may read, and return whether it is.
+def _sync_path(path: str) -> None:
+    """Sync `path` if it is a regular file that this process may read.
 
     Closing any descriptor of a file releases the process's POSIX locks on it, and SQLite can then
     lose transactions. If the file is locked, the descriptor is kept until a later call.
     """
     if not os.path.isfile(path):
-        return False
+        return
     with suppress(FileNotFoundError, PermissionError):
         status = os.stat(path)
         key = status.st_dev, status.st_ino
@@ -275,13 +284,11 @@ def _sync_path(path: str) -> bool:
             file = _locked[key] = descriptors.Descriptor(os.open(path, os.O_RDONLY), path)
         try:
             _sync_descriptor(file.fileno(), path)
-            return True
         finally:
             # A Descriptor closes itself when its last reference is dropped.
             for key, each in list(_locked.items()):
                 if each.lost or not linux.is_locked(each.fileno(), 0, 0):
                     _locked.pop(key, None)
-    return False
 
 
 def _sync_descriptor(descriptor: int, path: str) -> None:

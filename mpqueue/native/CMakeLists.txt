@@ -30,8 +30,8 @@ endif()
 
 # The layers, lowest first. A layer may use only itself and the layers before it.
 add_library(mpqcore STATIC
-  base/array.c base/checksum.c base/descriptor.c base/error.c base/io.c base/linux.c base/mount.c
-  base/mutex.c base/names.c base/outputs.c
+  base/appended_files.c base/array.c base/checksum.c base/descriptor.c base/error.c base/io.c
+  base/linux.c base/mount.c base/mutex.c base/names.c
   shm/config.c shm/control.c shm/dead_process.c shm/failed_flush.c shm/file_lock.c shm/handle.c
   shm/member.c shm/meta.c shm/options.c shm/robust_lock.c shm/semaphore.c shm/sigbus.c
   shm/sigbus_unwind.c shm/wait.c

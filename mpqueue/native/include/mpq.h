@@ -107,9 +107,13 @@ int mpq_pidfd_open(int pid);
 struct stat;
 /* Like fstat(), but omits the owner and the times. Reading the times slows the next write. */
 int mpq_fstat(int fd, struct stat *out);
-/* Stores the descriptors of the regular files that this process writes sequentially. Returns their
- * number, which may exceed `capacity`, or -1 with errno set. Deleted files are omitted. */
-int mpq_list_outputs(int *fds, int capacity);
+struct mpq_appended_file {
+    int fd;
+    uint64_t device, inode, size;
+};
+/* Describes the regular files that this process has open in append mode, except deleted ones.
+ * Returns their number, which may exceed `capacity`. */
+int mpq_list_appended(struct mpq_appended_file *files, int capacity);
 
 /* Returns a number that changes whenever the filesystem that contains `fd` is unmounted and mounted
  * again. Bind mounts and other mount namespaces get the same number. Returns 0 if the number is

@@ -163,29 +163,29 @@ static PyObject *module_file_status(PyObject *Py_UNUSED(module), PyObject *file)
                          (unsigned long long)found.st_nlink);
 }
 
-static PyObject *module_output_descriptors(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(args))
+static PyObject *module_appended_files(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(args))
 {
-    for (int capacity = 64;; capacity *= 8) {
-        int *fds = PyMem_New(int, (size_t)capacity);
-        if (fds == nullptr)
+    struct mpq_appended_file *files = nullptr;
+    int count = 0;
+    for (int capacity = -1; count > capacity;) {
+        capacity = count + 256;
+        PyMem_Free(files);
+        if (!(files = PyMem_New(struct mpq_appended_file, (size_t)capacity)))
             return PyErr_NoMemory();
         PyThreadState *thread = PyEval_SaveThread();
-        const int count = mpq_list_outputs(fds, capacity), failure = errno;
+        count = mpq_list_appended(files, capacity);
         PyEval_RestoreThread(thread);
-        if (count > capacity) {
-            PyMem_Free(fds);
-            continue;
-        }
-        errno = failure;
-        PyObject *list = count < 0 ? PyErr_SetFromErrno(PyExc_OSError) : PyList_New(count);
-        for (int i = 0; list != nullptr && i < count; i++) {
-            PyObject *number = PyLong_FromLong(fds[i]);
-            if (number == nullptr || PyList_SetItem(list, i, number) != 0)
-                Py_CLEAR(list);
-        }
-        PyMem_Free(fds);
-        return list;
     }
+    PyObject *list = PyList_New(count);
+    for (int i = 0; list && i < count; i++) {
+        const unsigned long long device = files[i].device, inode = files[i].inode;
+        PyObject *file =
+            Py_BuildValue("iKKK", files[i].fd, device, inode, (unsigned long long)files[i].size);
+        if (!file || PyList_SetItem(list, i, file) != 0)
+            Py_CLEAR(list);
+    }
+    PyMem_Free(files);
+    return list;
 }
 
 static PyMethodDef functions[] = {
@@ -240,8 +240,8 @@ static PyMethodDef functions[] = {
     {"file_status", module_file_status, METH_O,
      "Return (st_dev, st_ino, st_nlink) for a descriptor.\n"
      "Unlike os.fstat(), this does not read the timestamps, which would slow the next write."},
-    {"output_descriptors", module_output_descriptors, METH_NOARGS,
-     "Return the descriptors of the regular files that this process writes sequentially."},
+    {"appended_files", module_appended_files, METH_NOARGS,
+     "Return (fd, st_dev, st_ino, st_size) for each regular file that is open in append mode."},
     {"mount_id", module_mount_id, METH_O,
      "Return a number that changes when a descriptor's filesystem is mounted again, or 0."},
     {"xxh64", module_xxh64, METH_VARARGS,

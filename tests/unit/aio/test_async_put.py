@@ -331,7 +331,7 @@ def test_a_canceled_put_flushes_the_item_that_it_has_added(spool: Path, durabili
             while not (stats := q.queue.stats()).depth or stats.unsynced_items:
                 await asyncio.sleep(0.001)
             with q.queue.consumer() as consumer:
-                assert consumer.take(0) == b"job"
+                assert consumer.take(0).body == b"job"
 
     writing, canceled = threading.Event(), threading.Event()
     asyncio.run(main())

@@ -6,10 +6,8 @@ import gzip
 import io
 import logging
 import os
-import sqlite3
 import subprocess
 import sys
-import tempfile
 import threading
 import zlib
 from contextlib import ExitStack, closing
@@ -23,7 +21,6 @@ from rich.logging import RichHandler
 
 import mpqueue
 from conftest import OpenQueue, RunPython
-from mpqueue._native import output_descriptors
 from mpqueue._util import descriptors, linux
 from mpqueue.logging import QueueHandler, QueueListener, listener
 
@@ -267,15 +264,15 @@ def test_buffered_output_survives_a_kill_after_the_acks(
 import csv, gzip, logging, os, sys, mpqueue.logging
 shared = open("shared", "w")
 class Buffering(logging.Handler):
-    rows, packed = csv.writer(open("rows", "w")), gzip.open("packed", "wb")
+    rows, packed = csv.DictWriter(open("rows", "w"), ["msg"]), [gzip.open("packed", "wb")]
     files = {"tenant": open("tenant", "w")}
     def emit(self, record):
         print(record.msg)
         print(record.msg, file=sys.stderr, flush=True)
         print(record.msg, file=shared)
         print(record.msg, file=self.files["tenant"])
-        self.rows.writerow([record.msg])
-        self.packed.write(record.msg.encode())
+        self.rows.writerow({"msg": record.msg})
+        self.packed[0].write(record.msg.encode())
 with mpqueue.logging.QueueListener(sys.argv[1], Buffering()):
     pass
 os._exit(0)
@@ -288,22 +285,30 @@ os._exit(0)
     assert zlib.decompressobj(31).decompress((tmp_path / "packed").read_bytes()) == b"012"
 
 
-def test_records_stay_queued_if_a_shared_file_cannot_be_flushed(
-    open_queue: OpenQueue, run_python: RunPython
+@pytest.mark.parametrize("name", ["Printing", "Sending"])
+def test_records_stay_queued_if_the_handlers_stdout_cannot_be_flushed(
+    open_queue: OpenQueue, run_python: RunPython, name: str
 ) -> None:
     _log(q := open_queue(), 3)
     run_python(f"""
 import logging, os, sys, mpqueue.logging
 os.dup2(os.open("/dev/full", os.O_WRONLY), 1)
 sys.stdout = open(1, "w")
+print("the application's output")
 class Printing(logging.Handler):
     def emit(self, record):
         print(record.msg)
-with mpqueue.logging.QueueListener({q.path!r}, Printing()):
+class Sending(logging.Handler):
+    def emit(self, record):
+        try:
+            record.getMessage()
+        except OSError as error:
+            print(error)
+with mpqueue.logging.QueueListener({q.path!r}, {name}()):
     pass
 os._exit(0)
 """)
-    assert len(q) == 3
+    assert len(q) == (3 if name == "Printing" else 0)
 
 
 def test_a_file_that_a_handler_closes_during_a_batch_is_synced(
@@ -311,48 +316,39 @@ def test_a_file_that_a_handler_closes_during_a_batch_is_synced(
 ) -> None:
     class Closing(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
-            os.write(descriptor, b"%s\n" % record.msg.encode())
+            print(record.msg, file=file)
             if record.msg == "8":
-                os.close(descriptor)
+                file.close()
 
     synced = _record_syncs(q := open_queue(), monkeypatch, tmp_path / "logs")
-    descriptor = os.open(tmp_path / "logs/log", os.O_WRONLY | os.O_CREAT)
-    with QueueListener(q, Closing()):
+    with open(tmp_path / "logs/log", "w") as file, QueueListener(q, Closing()):
         pass
     assert (len(q), synced) == (0, set(range(9)))
 
 
-def test_the_output_files_exclude_queues_databases_and_deleted_files(
-    open_queue: OpenQueue, tmp_path: Path
-) -> None:
-    before = set(output_descriptors())
-    open_queue().put(b"item")
-    with ExitStack() as stack:
-        database = stack.enter_context(closing(sqlite3.connect(tmp_path / "database")))
-        database.executescript("PRAGMA journal_mode = WAL; CREATE TABLE t (a)")
-        modes = ["wb", "ab", "w+b", "a+b"] * 20  # This exceeds the first buffer for the result.
-        paths = [tmp_path / f"log{number}" for number in range(len(modes))]
-        logs = [stack.enter_context(open(*pair)) for pair in zip(paths, modes, strict=True)]
-        for each in *logs, stack.enter_context(tempfile.TemporaryFile()):
-            os.write(each.fileno(), b"line")
-        stack.enter_context(open(paths[0])).read()
-        assert set(output_descriptors()) - before == {each.fileno() for each in logs}
-
-
-def test_the_sync_error_of_another_file_is_left_to_its_owner(
+def test_only_the_unrelated_files_that_grow_in_append_mode_are_synced(
     open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The kernel reports a write error only to the first sync on each open file description."""
+    def write(record: logging.LogRecord) -> bool:
+        for each in files[:4]:
+            each.write(b"line")
+        return False
 
     class Sending(logging.Handler):
-        def emit(self, record: logging.LogRecord) -> None:
-            pass
+        pass
 
     _log(q := open_queue(), 1)
+    (other := logging.Handler()).addFilter(write)
     monkeypatch.setattr(os, "fdatasync", (synced := list[int]()).append)
-    with open(tmp_path / "download", "wb") as download, QueueListener(q, Sending()):
-        descriptor = download.fileno()
-    assert (len(q), bool(synced), descriptor in synced) == (0, True, False)
+    with ExitStack() as stack:
+        modes = ["ab", "a+b", "wb", "w+b", *["ab"] * 300]  # This exceeds the first buffer in C.
+        files = [stack.enter_context(open(tmp_path / f"{n}", x, 0)) for n, x in enumerate(modes)]
+        files[-1].write(b"an earlier line")
+        (handler := Sending()).addFilter(logging.Filter("nothing"))
+        with QueueListener(q, handler, other):
+            pass
+        unrelated = [each.fileno() for each in files]
+        assert (len(q), [each for each in unrelated if each in synced]) == (0, unrelated[:2])
 
 
 def test_a_failed_sync_repeats_the_record_of_a_handler_that_was_added_during_the_write(
