@@ -234,7 +234,8 @@ def test_a_backup_from_before_the_first_item(
 def test_a_new_address_after_a_switch_of_brokers(
     broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
 ) -> None:
-    q, copy, alias = open_queue(), tmp_path / "copy", broker.url.replace("127.0.0.1", "localhost")
+    q, copy, alias = open_queue(), tmp_path / "copy", f"{broker.url}2"
+    os.link(broker.directory / "socket", broker.directory / "socket2")
     q.put(b"before")
     forward_once(f"file:{tmp_path}/out")
     forward_once(broker.url, "--acked=skip")
