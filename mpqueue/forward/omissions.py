@@ -22,11 +22,13 @@ true:
 """
 
 import json
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
 from mpqueue._core.forward_state import StateFile
 from mpqueue._core.queue import Queue
+from mpqueue._model.forwarding import messages
 from mpqueue._model.forwarding.bases import end_of
 from mpqueue._model.forwarding.forward_file import NAME
 from mpqueue._model.forwarding.ledger import (
@@ -34,6 +36,7 @@ from mpqueue._model.forwarding.ledger import (
     Ledger,
     Position,
     Span,
+    count_certain,
     count_possible,
     offset_of,
     position_of,
@@ -43,7 +46,9 @@ from mpqueue._model.forwarding.reconciliation import Range
 from mpqueue._model.stats import Stats
 from mpqueue.exceptions import MpqueueError
 from mpqueue.forward import history
-from mpqueue.forward.sink import BaseSink
+from mpqueue.forward.sink import BaseSink, SinkRefused
+
+NO_END: Position = 1 << 128  # A position after every item.
 
 
 class OmissionList:
@@ -261,3 +266,33 @@ class OmissionList:
     def _save(self, omissions: Omissions) -> None:
         self.saved = omissions
         self._sink._save_omissions(json.dumps(omissions))
+
+
+def load_omissions(sink: BaseSink) -> Omissions | None:
+    """Return the sink's list of lost and dead-lettered items, or None if it keeps none."""
+    if (text := sink._load_omissions()) is None:
+        return None
+    try:
+        return Omissions.parse(text) if text else Omissions()
+    except ValueError, TypeError:
+        raise SinkRefused(
+            f"the sink's list of lost and dead-lettered items is malformed ({text!r:.60}), so "
+            f"another program may have changed it. {messages.START_OVER}"
+        ) from None
+
+
+def count_received(queue: Queue[Any], sink: BaseSink, ledger: Ledger, spans: Sequence[Span]) -> int:
+    """Return a lower bound on the items in the ledger entries `spans` that the sink has."""
+    if (omissions := load_omissions(sink)) is None:
+        # Count only the items that were certainly sent. An item that is only presumed sent may
+        # have been dead-lettered instead, and this sink keeps no list that would show it.
+        return count_certain(spans)
+    presumed = history.presumed_items(queue, spans)
+    stored = sum(not omissions.between(each - 1, each) for each in presumed)
+    # After the queue is rolled back to a snapshot, the ledger can list an unconfirmed item that
+    # the sink later rejected. Subtract the unconfirmed items that the sink lists as omitted.
+    # Never subtract confirmed items, because a merged range in that list can include items that
+    # the sink has.
+    omitted = omissions.between(ledger.confirmed, NO_END)
+    rejected = (part for span in spans for each in omitted for part in span.clip(*each))
+    return stored + count_certain(spans) - count_certain(rejected)

@@ -22,7 +22,7 @@ code, `problem` is usually the one-line summary that identifies a question.
 """
 
 import socket
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
 from copy import copy
 from functools import partial
@@ -52,14 +52,12 @@ from mpqueue._model.forwarding.ledger import (
     Ledger,
     Position,
     Span,
-    count_certain,
     count_possible,
     invalidated,
     offset_of,
     position_of,
 )
 from mpqueue._model.forwarding.messages import Doubt, Problem, Reason
-from mpqueue._model.forwarding.omissions import Omissions
 from mpqueue._model.forwarding.originals import Originals
 from mpqueue._model.forwarding.questions import Questions
 from mpqueue._model.forwarding.reconciliation import Facts, Probe, Range
@@ -67,12 +65,11 @@ from mpqueue._model.offset import Offset
 from mpqueue._util import descriptors
 from mpqueue.codecs.encrypted import is_encrypted
 from mpqueue.forward import history
-from mpqueue.forward.omissions import OmissionList
+from mpqueue.forward.omissions import NO_END, OmissionList, count_received, load_omissions
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.run import Run, address_of
 from mpqueue.forward.sink import SinkChanged, SinkError, SinkRefused, SinkUnavailable
 
-_NO_END: Position = 1 << 128
 _Rewind = Callable[[Callable[[Iterator[Offset]], Position], Iterator[Record]], Position]
 
 
@@ -170,6 +167,7 @@ class Prober:
         saved, bases, gaps = self._check_bases(state, found.bases)
         # Check these after the bases, for which --acked skip may have accepted a replaced table.
         watched += [self._check_watch(found, watch._replace(receipt=0)) for watch in later]
+        self._check_early_receipt(originals, state)
         watched += originals.check(found.bases, partial(self._check_watch, found))
         # If --acked skip has just told the forwarder to stop checking one of the queue's former
         # names, also drop every `Watch` (another kind of checked range) under that name.
@@ -177,7 +175,7 @@ class Prober:
         watched = [(each, end) for each, end in watched if (each.uuid, each.name) not in abandoned]
         if not (has_sent := position_of(state.offset) > end_of(saved)):
             own = state._replace(epoch=0, seq=0, receipt=invalidated(state.receipt))
-        last = self._open(queue.uuid, own, (end_of(saved), _NO_END))
+        last = self._open(queue.uuid, own, (end_of(saved), NO_END))
         ends = {until for _, until in gaps}
         gone = [base for base in saved if base.name and base.position in ends]
         if last and saved and not saved[-1].uuid and position_of(last) <= end_of(saved):
@@ -186,7 +184,7 @@ class Prober:
             # the forwarder must have returned to a sink like A. Such a sink should have the early
             # items, so check it again as if they had not been skipped.
             _, bases, gaps = self._check_bases(state, without_skips(saved))
-            last = self._open(queue.uuid, own, (end_of(bases), _NO_END))
+            last = self._open(queue.uuid, own, (end_of(bases), NO_END))
         stats = queue._counter_stats()
         found = found._replace(
             bases=bases,
@@ -303,11 +301,31 @@ class Prober:
         return watch._replace(receipt=self._sink.receipt or 0), position_of(last)
 
     def _has_followed(self, watch: Watch, state: State) -> bool:
-        """Return whether the address has just changed to one with the original queue's records."""
-        if watch.shared_until and self._file.state.sink != state.sink:
-            with suppress(SinkRefused):
-                return self._look_up(watch.uuid, state, watch.name, highest=True) > watch.after
+        """Return whether the sink with the original queue's records has just got a new address."""
+        before, uuid = self._file.state, self._queue.uuid
+        if not watch.shared_until or before.sink == state.sink:
+            return False
+        # The watched records may all be lost, so also accept the queue's own records as evidence.
+        is_unknown = watch.sink == before.sink and state.target not in self._file.departures
+        with suppress(SinkRefused):
+            has_watched = self._look_up(watch.uuid, state, watch.name, highest=True) > watch.after
+            return has_watched or (is_unknown and self._look_up(uuid, state) > 0)
         return False
+
+    def _check_early_receipt(self, originals: Originals, state: State) -> None:
+        """Let the sink report a loss since a backup that was taken before any confirmed record.
+
+        No `Base` has the receipt of such a backup.
+        """
+        if place := originals.early_place:
+            inherited = unconfirmed(state)._replace(receipt=self._file.state.receipt)
+            try:
+                self._open(place[0], inherited, (0, 0), place[1], inherited=True)
+            except SinkError as error:
+                if error._problem or (
+                    isinstance(error, SinkUnavailable) and not _is_deleted(error)
+                ):
+                    raise
 
     def _require_skip(self, error: SinkError, state: State, problem: str) -> None:
         """Raise `error`, unless --acked skip applies to it.
@@ -615,7 +633,7 @@ class Prober:
 
         Call this method after the state file has been updated to describe the open sink.
         """
-        self._sent_range = end_of(self._file.bases), _NO_END
+        self._sent_range = end_of(self._file.bases), NO_END
 
     def take_removed(self) -> int:
         """Return how many records the sink deleted before its readers had processed them.
@@ -689,9 +707,9 @@ class Prober:
             write_off=partial(self._note_removed, (uuid, name)) if any(share) else lambda _: True,
             offered=(state.offered_epoch, state.offered_seq),
             sent=partial(self._ledger.between_seqs, *share),
-            count_received=self._count_received,
+            count_received=partial(count_received, queue, self._sink, self._ledger),
             read_body=self._read_body,
-            inherited=0 < share[1] < _NO_END,
+            inherited=0 < share[1] < NO_END,
             new_epoch=0 < state.epoch < queue._counter_stats().epoch,
             sends_as=(state.name, queue.uuid),
             from_backup=bool(self.originals and (uuid, name) in self.originals.places),
@@ -717,7 +735,7 @@ class Prober:
                     self._sink.close()
                 self._sink.open(source)
                 last = self._sink.last_offset()
-                omissions = self._load_omissions()
+                omissions = load_omissions(self._sink)
         except SinkError as error:
             error._problem = self._sink_problem
             self._opened_at = position_of(error._kept) if error._kept else None
@@ -761,34 +779,6 @@ class Prober:
         self._file.save(self._file.state)
         self._file.sync()
         return self._file.is_saved
-
-    def _load_omissions(self) -> Omissions | None:
-        """Return the sink's list of lost and dead-lettered items, or None if it keeps none."""
-        if (text := self._sink._load_omissions()) is None:
-            return None
-        try:
-            return Omissions.parse(text) if text else Omissions()
-        except ValueError, TypeError:
-            raise SinkRefused(
-                f"the sink's list of lost and dead-lettered items is malformed ({text!r:.60}), so "
-                f"another program may have changed it. {messages.START_OVER}"
-            ) from None
-
-    def _count_received(self, spans: Sequence[Span]) -> int:
-        """Return a lower bound on the items in the ledger entries `spans` that the sink has."""
-        if (omissions := self._load_omissions()) is None:
-            # Count only the items that were certainly sent. An item that is only presumed sent may
-            # have been dead-lettered instead, and this sink keeps no list that would show it.
-            return count_certain(spans)
-        presumed = history.presumed_items(self._queue, spans)
-        stored = sum(not omissions.between(each - 1, each) for each in presumed)
-        # After the queue is rolled back to a snapshot, the ledger can list an unconfirmed item that
-        # the sink later rejected. Subtract the unconfirmed items that the sink lists as omitted.
-        # Never subtract confirmed items, because a merged range in that list can include items that
-        # the sink has.
-        omitted = omissions.between(self._ledger.confirmed, _NO_END)
-        rejected = (part for span in spans for each in omitted for part in span.clip(*each))
-        return stored + count_certain(spans) - count_certain(rejected)
 
 
 def _is_deleted(error: SinkError) -> bool:

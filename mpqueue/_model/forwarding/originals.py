@@ -41,13 +41,25 @@ class Originals:
         self.places = list(product(self._epochs, names))
         """Each pair of a UUID and a name under which the original may have sent records."""
         self._known: dict[tuple[str, str], Watch] = {}
-        self._seen: dict[tuple[str, str], Position] = {}  # The last record that this probe found.
+        self._seen: set[tuple[str, str]] = set()  # The places where this probe has found records.
         self._lost: set[tuple[str, str]] = set()
+
+    @property
+    def early_place(self) -> tuple[str, str] | None:
+        """The UUID and name of the backup's receipt, if it applies but no record was confirmed."""
+        return None if self._after or not self._before.receipt else self._receipt_place
+
+    @property
+    def _receipt_place(self) -> tuple[str, str] | None:
+        """The UUID and name of the backup's receipt, or None if it describes another sink."""
+        place = next(iter(self._epochs), ""), self._before.name
+        is_same_sink = self._before.sink == self._state.sink or place in self._seen
+        return place if is_same_sink and place in self.places else None
 
     def note_last(self, uuid: str, name: str, last: Position) -> None:
         """Note that the sink has had the original's records up to the position `last`."""
         if last > self._after:
-            self._seen[uuid, name] = last
+            self._seen.add((uuid, name))
             self._extend(uuid, name, last, self._state.sink)
 
     def note_doubt(
@@ -59,17 +71,17 @@ class Originals:
         bound on the records that the sink has stored since the backup. It is needed if the loss has
         erased or lowered the sink offset.
         """
-        if (place := (uuid, name)) not in self.places:
-            return
-        if choice == "skip":
-            if doubt is Doubt.NEWEST:  # Discard the estimate of the run that reported this loss.
-                self._known.pop(place, None)
-                self.note_last(uuid, name, self._seen.get(place, 0))
+        if (place := (uuid, name)) not in self.places or choice == "skip":
             return
         if choice == "resend":
             self._lost.add(place)
-        if records and (doubt is Doubt.NEWEST or place not in self._seen):
-            self._extend(uuid, name, self._after + records, self._state.sink)
+        # Do not save the estimate of a `Doubt.NEWEST` that --acked skip may still dismiss.
+        if records and (choice if doubt is Doubt.NEWEST else place not in self._seen):
+            start = self._after
+            if doubt is Doubt.NEWEST and (known := self._known.get(place)):
+                # The estimate cannot be counted from `_after` if the records have a later epoch.
+                start = start if start + records > known.until else known.until
+            self._extend(uuid, name, start + records, self._state.sink)
 
     def absorb(self, watches: Iterable[Watch]) -> list[Watch]:
         """Take over the watches that an earlier run has saved (I1), and return the other ones."""
@@ -94,12 +106,11 @@ class Originals:
         examined = {(base.uuid, base.name or self._state.name) for base in checked(bases)}
         # The backup's receipt reveals a loss that happened before this run. It belongs to the
         # original's UUID and name. If `bases` has those, the sink has already evaluated it.
-        has_receipt = before.sink == self._state.sink
-        owner = next(iter(self._epochs), ""), before.name
+        owner = self._receipt_place if self._after else None
         for watch in self._known.values():
             if (place := (watch.uuid, watch.name)) in self._lost:
                 results.append((watch, 0))
-            elif has_receipt and place == owner and place not in examined:
+            elif place == owner and place not in examined:
                 results.append(examine(watch._replace(receipt=before.receipt)))
             else:
                 results.append(examine(watch))

@@ -66,8 +66,8 @@ class Checker(Connection):
         baseline = baseline._replace(last_stored=self._last_stored)
         found, receipt = await self._find_end(last, saved, seen)
         gaps = await self._find_older_gaps(last, found or NO_OFFSET, saved, seen) if last else []
-        if last and self._source.from_backup and seen.receipt:
-            await self._check_end_after_backup(last, seen)
+        if self._source.from_backup and seen.receipt:
+            await self._check_end_after_backup(last.seq if last else saved.seq, saved, seen)
         anchor = await read_anchor(self._messages, last, found, before.anchor, self._offset_read)
         if await self._read_marker() != marker_time:
             raise SinkUnavailable(f"the stream {self._stream} was changed during a check")
@@ -383,19 +383,20 @@ class Checker(Connection):
             gap = gap if self._must_resend(seen, gap, missing) else None
         return [each for each in (due, gap) if each]
 
-    async def _check_end_after_backup(self, last: Any, seen: Evidence) -> None:
-        """Raise SinkRefused if messages after `last` may be lost and --acked was not passed.
+    async def _check_end_after_backup(self, last: int, saved: Receipt, seen: Evidence) -> None:
+        """Raise SinkRefused if messages after number `last` may be lost, unless --acked applies.
 
         A restored queue does not know how far the original queue had sent, so the subject cannot
         appear too short. Only the stream's later sequence numbers reveal such a loss.
         """
-        is_lost = self._removals.has_lost(last.seq + 1)
-        if not is_lost and seen.suspect and not self._readers_remove:
+        is_lost = self._removals.has_lost(last + 1)
+        has_removals = self._removals.tally.differs(saved) and not self._readers_remove
+        if not is_lost and seen.suspect and has_removals:
             deleted = (await self._removals.deleted(self._state))[1]
-            is_lost = any(seq > last.seq for seq in deleted or ())
+            is_lost = any(seq > last for seq in deleted or ())
         if is_lost and self._source.acked(Doubt.NEWEST) is None:
             raise self._refusal(
-                f"the stream {self._stream} lacks messages after message {last.seq}, and "
+                f"the stream {self._stream} lacks messages after message {last}, and "
                 f"{seen.reason}. They may be items that the original queue sent after the backup. "
                 "Pass --acked resend to count those items as lost, or --acked skip if the missing "
                 f"messages did not have the subject {self._subject}"

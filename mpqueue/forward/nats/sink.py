@@ -127,7 +127,10 @@ class NatsSubject(Checker):
     def _count_after_receipt(self) -> int:
         # NATS 2.9 lowers the last sequence number when it loses the newest messages.
         end = max(self._state.last_seq, self._removals.last_lost)
-        return Receipt.unpack(self.receipt).count_after(end)
+        saved = Receipt.unpack(self.receipt)
+        # A receipt from before the first confirmed message has no sequence number.
+        is_early = saved.created and not (saved.seq or self._source.confirmed)
+        return end if is_early else saved.count_after(end)
 
     def _next_batch(self, records: Sequence[Record]) -> Sequence[Record]:
         return retention.before_oversized(records, self._size_max) or records[:1]

@@ -217,22 +217,29 @@ def test_a_partition_that_was_created_after_the_backup(
         assert lost_in(forward_once(url, "--acked=resend", path=copy, code=5)) >= LATER
 
 
-@pytest.mark.parametrize("truncated", [False, True])
+@pytest.mark.parametrize("choice", ["", "resend", "skip"])
 def test_a_backup_from_before_the_first_item(
-    schema: Schema, forward_once: ForwardOnce, tmp_path: Path, truncated: bool
+    schema: Schema, forward_once: ForwardOnce, tmp_path: Path, choice: str
 ) -> None:
     (q, url, client), copy = schema, tmp_path / "copy"
     forward_once(url)
     back_up_and_continue(q, forward_once, url, copy)
-    if truncated:
+    if choice:
         client.execute("TRUNCATE mpq_message")
-    assert lost_in(forward_once(url, path=copy, code=5 * truncated)) == LATER * truncated
+        forward_once(url, path=copy, code=7)
+        code, lost = (5, LATER) if choice == "resend" else (0, 0)
+        assert lost_in(forward_once(url, f"--acked={choice}", path=copy, code=code)) == lost
     assert lost_in(forward_once(url, path=copy)) == 0
 
 
 @pytest.mark.parametrize("broker", ["redis"], indirect=True)
+@pytest.mark.parametrize("is_lost_first", [False, True])
 def test_a_new_address_after_a_switch_of_brokers(
-    broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
+    broker: Redis,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    tmp_path: Path,
+    is_lost_first: bool,
 ) -> None:
     q, copy, alias = open_queue(), tmp_path / "copy", f"{broker.url}2"
     os.link(broker.directory / "socket", broker.directory / "socket2")
@@ -242,7 +249,7 @@ def test_a_new_address_after_a_switch_of_brokers(
     back_up_and_continue(q, forward_once, broker.url, copy)
     with mpqueue.Queue(copy) as restored:
         restored.put(b"new")
-    for url in broker.url, alias:
+    for url in [broker.url] if is_lost_first else [broker.url, alias]:
         assert lost_in(forward_once(url, "--trust-backup", path=copy)) == 0
     with broker.client() as client:
         client.delete(f"mpq:spool:{q.uuid}")
@@ -250,11 +257,17 @@ def test_a_new_address_after_a_switch_of_brokers(
 
 
 @pytest.mark.parametrize("choice", ["resend", "skip"])
+@pytest.mark.parametrize("before", [0, 1])
 def test_a_corrupt_stream_that_lacks_its_newest_messages(
-    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path, choice: str
+    nats: Nats,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    tmp_path: Path,
+    choice: str,
+    before: int,
 ) -> None:
     q, copy = open_queue(), tmp_path / "copy"
-    q.put(b"before")
+    q.put_many([b"before"] * before)
     forward_once(nats.url, "--create")
     mpqueue.backup(q.path, copy)
     q.put_many([bytes(10_000)] * 10)
@@ -267,5 +280,5 @@ def test_a_corrupt_stream_that_lacks_its_newest_messages(
     assert "after the backup" in forward_once(nats.url, "--trust-backup", path=copy, code=7)
     code = 5 if choice == "resend" else 0
     output = forward_once(nats.url, "--trust-backup", f"--acked={choice}", path=copy, code=code)
-    assert lost_in(output) in ((10, 11) if code else (0,))
+    assert lost_in(output) in ((10, 11, 12) if code else (0,))
     assert lost_in(forward_once(nats.url, path=copy)) == 0
