@@ -58,7 +58,7 @@ def _is_store_file(context: Any, schema: str | None) -> bool:
 
 def _keep_tables(context: object, upgrade: Any) -> None:
     """Remove the operations that drop mpqueue's tables and their indexes from `upgrade`."""
-    from alembic.operations.ops import DropIndexOp, DropTableOp, ModifyTableOps
+    from alembic.operations.ops import DropTableOp, ModifyTableOps
 
     dropped = {
         (each.schema, each.table_name): {column.name for column in each.to_table().columns}
@@ -73,15 +73,6 @@ def _keep_tables(context: object, upgrade: Any) -> None:
         if is_helper or is_store or any(columns >= each for each in _COLUMNS):
             _log.info("Keeping table %r, because it belongs to mpqueue", name)
             kept.add((schema, name))
-    # Outbox.watch() also adds an index to a SQLite table that has BLOB columns.
-    for table in [each for each in upgrade.ops if isinstance(each, ModifyTableOps)]:
-        own = {f"{outbox}{table.table_name}_blobs".lower() for outbox in outboxes}
-        drops = [each for each in table.ops if isinstance(each, DropIndexOp)]
-        for each in drops:
-            if str(each.index_name).lower() in own:
-                table.ops.remove(each)
-        if drops and not table.ops:
-            upgrade.ops.remove(table)
     upgrade.ops[:] = [
         each
         for each in upgrade.ops

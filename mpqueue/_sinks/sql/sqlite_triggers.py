@@ -77,9 +77,11 @@ def statements(database: Database, outbox: str, table: str) -> list[str]:
         ]
         setup += mirror.tables()
     # Incremental blob I/O fires no trigger, but SQLite refuses it for an indexed column. The index
-    # matches no row, so it takes no space. See https://www.sqlite.org/c3ref/blob_open.html.
+    # matches no row, so it takes no space. It uses expressions because Alembic ignores such an
+    # index, and would otherwise drop it. See https://www.sqlite.org/c3ref/blob_open.html.
     query = "SELECT name FROM pragma_table_info(?, 'main') WHERE type LIKE '%BLOB%' AND NOT pk"
-    if blobs := ", ".join(identifier(text(row[0])) for row in database.read(query, [table])):
+    names = (identifier(text(row[0])) for row in database.read(query, [table]))
+    if blobs := ", ".join(f"typeof({name})" for name in names):
         index = f'main."{mirror.prefix}_blobs"'
         setup.append(f'CREATE INDEX IF NOT EXISTS {index} ON "{table}" ({blobs}) WHERE 0')
     return setup + [f'CREATE TRIGGER main."{name}" {sql}' for name, sql in triggers.items()]

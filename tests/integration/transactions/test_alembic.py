@@ -49,7 +49,7 @@ def test_autogenerate_keeps_the_index_on_watched_blobs(tmp_path: Path) -> None:
     with closing(sqlite3.connect(tmp_path / "db")) as connection:
         connection.execute("PRAGMA journal_mode=WAL")
         Outbox(connection).watch("files")
-    with engine.connect() as database:
+    with engine.connect() as database, pytest.warns(match="expression-based index"):
         migration = produce_migrations(MigrationContext.configure(database), metadata)
     engine.dispose()
     assert migration.upgrade_ops.ops == []
