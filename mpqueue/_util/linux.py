@@ -591,6 +591,16 @@ def thread_id() -> int:
     return int(_libc().pthread_self())
 
 
+def thread_writes() -> bytes | None:
+    """Return a value that changes whenever the calling thread calls write() or a variant of it.
+
+    send() does not count. Return None if the kernel does not provide the number.
+    """
+    with contextlib.suppress(OSError), open("/proc/thread-self/io", "rb", buffering=0) as file:
+        return file.read(512).partition(b"syscw:")[2].partition(b"\n")[0] or None
+    return None
+
+
 def drop_descriptor_table() -> bool:
     """Give the calling thread its own, empty descriptor table, and return whether that worked.
 

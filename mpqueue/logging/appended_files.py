@@ -17,10 +17,12 @@ class AppendedFiles:
     """Compares the files that are open in append mode with their state at the previous look."""
 
     def __init__(self) -> None:
-        self._sizes = {(device, inode): size for _, device, inode, size in appended_files()}
-        self._paths: dict[_File, str] = {}  # The files that have changed so far.
+        self._known: dict[_File, tuple[str, int]] = {}  # The path and size of each open file.
+        for descriptor, device, inode, size in appended_files():
+            self._known[device, inode] = _path_of(descriptor), size
+        self._reported: set[_File] = set()  # The open files that changed() has yielded.
         self.closed: list[str] = []
-        """The paths of the earlier changed files that the last `changed()` found to be closed."""
+        """The paths of the files that were closed before the last call of `changed()`."""
 
     def changed(self) -> Iterator[tuple[int, str, bool]]:
         """Yield the descriptor and path of each changed file, and whether it is new to the caller.
@@ -28,16 +30,19 @@ class AppendedFiles:
         If the caller stops the iteration, the remaining files still count as changed.
         """
         current = {(device, inode): (fd, size) for fd, device, inode, size in appended_files()}
-        self.closed = [self._paths.pop(file) for file in self._paths.keys() - current.keys()]
-        self._sizes = {file: size for file, size in self._sizes.items() if file in current}
+        self.closed = [self._known.pop(file)[0] for file in self._known.keys() - current.keys()]
+        self._reported &= current.keys()
         for file, (descriptor, size) in current.items():
-            if size == (previous := self._sizes.get(file, 0)):
-                continue
-            path = ""
-            with suppress(FileNotFoundError):  # Another thread has closed the file.
-                path = linux.descriptor_path(descriptor)
-            # A smaller file may be a new one that reuses the inode number.
-            is_new = self._paths.get(file) != path or size < previous
-            self._sizes[file], self._paths[file] = size, path
-            if path:
+            old_path, old_size = self._known.get(file, ("", -1))
+            if size != old_size and (path := _path_of(descriptor)):
+                # A smaller file may be a new one that reuses the inode number.
+                is_new = file not in self._reported or path != old_path or size < old_size
+                self._known[file] = path, size
+                self._reported.add(file)
                 yield descriptor, path, is_new
+
+
+def _path_of(descriptor: int) -> str:
+    with suppress(FileNotFoundError):  # Another thread may have closed the file.
+        return linux.descriptor_path(descriptor)
+    return ""

@@ -26,7 +26,7 @@ from types import (
     ModuleType,
     NoneType,
 )
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from mpqueue._util import compressed, linux
 
@@ -40,15 +40,17 @@ _DEPTH = 2  # This is enough for `variable.files[0]` and `variable[name].stream`
 _CALL_DEPTH = 3  # A method can call a function, which can call another one.
 _REFERENTS_MAX = 1024  # An lru_cache has three referents per entry, and 128 entries by default.
 _SAMPLE = 32  # A container is skipped if this many elements at each of its ends have no file.
+# This name stands for a print() in an `except` clause, which is usually only a diagnostic.
+_PRINT_ON_ERROR = "print on error"
+_PRINTS = {"print": print, _PRINT_ON_ERROR: _PRINT_ON_ERROR}
 
 
 class File(NamedTuple):
     """A file object that a handler may write."""
 
     file: Any
-    # Whether the listener may flush the file. A file inside another object may belong to another
-    # thread, so it is flushed only if it is thread-safe, which a compressor is not.
-    may_flush: bool
+    # Whether to flush the file. The error of an "optional" flush is ignored.
+    flush: Literal["never", "optional", "required"]
 
 
 def is_custom(handler: object) -> bool:
@@ -75,7 +77,31 @@ def files_of(handler: object) -> list[File]:
     console_file = getattr(getattr(handler, "console", None), "file", None)
     others = (each for each in (console_file, *variables) if each is not handler)
     found = [file for each in others for file in _or_nothing(_files_in, each, _DEPTH, True)]
+    own = _attributes(handler)
+    if any(map(_flushes, variables)):
+        # Other processes may append to the same file. If the code flushes whole lines itself, a
+        # flush from outside could split a line that another thread is writing.
+        found = [File(each.file, "never") if _appends(each.file) else each for each in found]
+    found += (File(each, "required") for each in own if issubclass(type(each), _FILE_TYPES))
+    if any(each is _PRINT_ON_ERROR for each in variables):
+        found.append(File(sys.stdout, "optional"))
     return [each for each in found if _is_output(each.file)]
+
+
+def _flushes(value: Any) -> bool:
+    """Return whether `value` is a function that names flush() or passes a `flush` argument."""
+    if not _is_application_function(value):
+        return False
+    code = value.__code__
+    keywords = (each for each in code.co_consts if type(each) is tuple)
+    return "flush" in code.co_names or any("flush" in each for each in keywords)
+
+
+def _appends(file: Any) -> bool:
+    """Return whether the application has opened `file` in append mode."""
+    with suppress(ValueError):  # The file may be detached.
+        return _is_plain(file) and "a" in getattr(file, "mode", "")
+    return False
 
 
 def _is_output(file: Any) -> bool:
@@ -152,7 +178,7 @@ def _variables_of(function: FunctionType) -> list[Any]:
     found = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
     found += gc.get_referents(*function.__closure__ or ())
     for name, *attributes in _global_names(function.__code__):
-        value = function.__globals__.get(name, print if name == "print" else None)
+        value = function.__globals__.get(name, _PRINTS.get(name))
         found.append(value)
         for attribute in attributes:
             found.append(value := inspect.getattr_static(value, attribute, None))
@@ -168,9 +194,8 @@ def _global_names(code: CodeType) -> frozenset[tuple[str, ...]]:
     for instruction in dis.get_instructions(code):
         in_except |= instruction.opname == "PUSH_EXC_INFO"
         if instruction.opname == "LOAD_GLOBAL":
-            name = [instruction.argval]
-            if not (in_except and name == ["print"]):  # That is a diagnostic, not the output.
-                names.append(name)
+            is_diagnostic = in_except and instruction.argval == "print"
+            names.append(name := [_PRINT_ON_ERROR if is_diagnostic else instruction.argval])
         elif instruction.opname == "LOAD_ATTR":
             name.append(instruction.argval)
         elif instruction.opname != "EXTENDED_ARG":
@@ -200,7 +225,11 @@ def _files_in(value: Any, depth: int, is_direct: bool) -> list[File]:
     if issubclass(kind := type(value), _LEAVES):
         return []
     if issubclass(kind, _FILE_TYPES) or compressed.format_of(kind) in ("gzip", "zstd"):
-        return [File(value, is_direct or _is_plain(value))]
+        # Another thread may be writing a file inside another object. A flush would then corrupt a
+        # compressor. A line-buffered file needs no flush, which could split that thread's line.
+        is_safe = is_direct or _is_plain(value)
+        is_flushed = is_safe and not getattr(value, "line_buffering", False)
+        return [File(value, "required" if is_flushed else "never")]
     if kind.__module__ in ("csv", "_csv"):  # A CSV writer refers to its file's write() method.
         parts = gc.get_referents(getattr(value, "writer", value))
         files = (each.__self__ for each in parts if type(each) in (BuiltinMethodType, MethodType))

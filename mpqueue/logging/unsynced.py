@@ -39,6 +39,7 @@ class UnsyncedFiles:
         self._held: list[tuple[Any, int]] = []
         self._custom: dict[int, Any] = {}  # The custom handlers that have run, by id().
         self._appended: AppendedFiles | None = None  # It is created when it is first needed.
+        self._writes: bytes | None = None  # `thread_writes()` before the first custom handler ran.
         self._found: dict[str, Any] = {}  # The file objects of those handlers, by their paths.
         # Each path that a handler has opened or created, and whether it may contain acked records.
         self._paths: dict[str, bool] = {}
@@ -53,6 +54,8 @@ class UnsyncedFiles:
     def add_custom_handler(self, handler: Any) -> None:
         """Record that a custom handler is about to run, and may write any file."""
         if id(handler) not in self._custom:
+            if self.is_durable and not self._custom:
+                self._writes = linux.thread_writes()
             self._custom[id(handler)], self.pending = handler, True
             if self.is_durable:
                 self._appended = self._appended or AppendedFiles()
@@ -153,6 +156,8 @@ class UnsyncedFiles:
 
     def _sync_appended(self, files: AppendedFiles, synced: set[str]) -> None:
         """Sync the files in append mode that have changed, except those at the paths `synced`."""
+        if self._writes is not None and self._writes == linux.thread_writes():
+            return  # The handlers have written no file.
         for descriptor, path, is_new in files.changed():
             try:
                 if path not in synced:
@@ -162,10 +167,10 @@ class UnsyncedFiles:
             except OSError as error:
                 if error.errno != errno.EBADF:  # Another thread may have closed the file.
                     raise
-        # A handler that has opened a file in the same directory has probably rotated its log. Leave
-        # other files alone, because reopening one could release the application's lock on it.
-        directories = set(map(os.path.dirname, self._paths))
-        _sync_paths({each for each in files.closed if os.path.dirname(each) in directories})
+        # A handler that has opened a similar path has probably rotated its log. Leave other closed
+        # files alone, because reopening one could release the application's lock on it.
+        opened = {part for path in self._paths for part in _directory_and_suffix(path)}
+        _sync_paths({path for path in files.closed if opened & _directory_and_suffix(path)})
 
     def _sync_found(self, path: str, file: Any) -> None:
         """Sync a file that was found in a handler's variables, unless it is unchanged."""
@@ -222,13 +227,19 @@ class UnsyncedFiles:
 
 
 def _flush(files: list[handler_files.File]) -> None:
-    for file in (each.file for each in files if each.may_flush):
+    for file, policy in files:
         try:
-            with suppress(ValueError):  # Another thread has closed the file.
-                file.flush()
+            if policy != "never":
+                with suppress(ValueError):  # Another thread has closed the file.
+                    file.flush()
         except OSError as error:
-            error.filename = error.filename or getattr(file, "name", None)
-            raise
+            if policy == "required":
+                error.filename = error.filename or getattr(file, "name", None)
+                raise
+
+
+def _directory_and_suffix(path: str) -> set[str]:
+    return {os.path.dirname(path), os.path.splitext(path)[1]}
 
 
 def _remember(table: dict[str, object], path: str, value: object) -> None:

@@ -120,10 +120,10 @@ def write_to_cached(handler, record):
 def write_to_last(handler, record):
     print(record.getMessage(), file=list(handler.file)[-1], flush=True)
 
-def loguru(**options):
+def loguru(path="out", **options):
     from loguru import logger
     logger.remove()
-    logger.add("out", format="{message}", **options)
+    logger.add(path, format="{message}", **options)
     return Custom(lambda h, r: h.file.info(r.getMessage()), logger)
 
 class Config:
@@ -154,6 +154,7 @@ HANDLERS = {
     "cached": "Custom(write_to_cached)",
     "loguru": "loguru()",
     "loguru-rotating": "loguru(rotation='100 B')",
+    "loguru-dated": "loguru('{time}/out.log', rotation='100 B')",
     "set": "Custom(write_to_last, {open('out', 'a')})",
     "long-deque": "Custom(write_to_last, collections.deque([None] * 99 + [open('out', 'a')]))",
 }

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 import zlib
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from logging.handlers import BufferingHandler, MemoryHandler, RotatingFileHandler
 from pathlib import Path
@@ -285,6 +286,39 @@ os._exit(0)
     assert zlib.decompressobj(31).decompress((tmp_path / "packed").read_bytes()) == b"012"
 
 
+def test_a_shared_file_is_not_flushed_in_the_middle_of_a_line(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    class Sharing(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            print(record.getMessage(), file=shared, flush=True)
+            shared.write("another thread's half line")
+
+    _log(q := open_queue(), 1)
+    with open(log := tmp_path / "log", "a") as shared:
+        with QueueListener(q, Sharing()):
+            pass
+        assert (len(q), log.read_text()) == (0, "0\n")
+
+
+def test_a_fallback_to_stdout_survives_a_kill(open_queue: OpenQueue, run_python: RunPython) -> None:
+    _log(q := open_queue(), 3)
+    printed = run_python(f"""
+import logging, os, sys, mpqueue.logging
+sys.stdout = open(1, "w")
+class Sending(logging.Handler):
+    def emit(self, record):
+        try:
+            os.stat("")
+        except OSError:
+            print(record.msg)
+with mpqueue.logging.QueueListener({q.path!r}, Sending()):
+    pass
+os._exit(0)
+""")
+    assert (len(q), printed.split()) == (0, ["0", "1", "2"])
+
+
 @pytest.mark.parametrize("name", ["Printing", "Sending"])
 def test_records_stay_queued_if_the_handlers_stdout_cannot_be_flushed(
     open_queue: OpenQueue, run_python: RunPython, name: str
@@ -326,19 +360,24 @@ def test_a_file_that_a_handler_closes_during_a_batch_is_synced(
     assert (len(q), synced) == (0, set(range(9)))
 
 
-def test_only_the_unrelated_files_that_grow_in_append_mode_are_synced(
-    open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("in_listener", [False, True])
+def test_unrelated_files_are_synced_only_if_the_listener_may_have_appended_to_them(
+    open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_listener: bool
 ) -> None:
-    def write(record: logging.LogRecord) -> bool:
+    def write() -> None:
         for each in files[:4]:
             each.write(b"line")
+
+    def write_for(record: logging.LogRecord) -> bool:
+        with ThreadPoolExecutor() as pool:
+            write() if in_listener else pool.submit(write)
         return False
 
     class Sending(logging.Handler):
         pass
 
     _log(q := open_queue(), 1)
-    (other := logging.Handler()).addFilter(write)
+    (other := logging.Handler()).addFilter(write_for)
     monkeypatch.setattr(os, "fdatasync", (synced := list[int]()).append)
     with ExitStack() as stack:
         modes = ["ab", "a+b", "wb", "w+b", *["ab"] * 300]  # This exceeds the first buffer in C.
@@ -348,7 +387,8 @@ def test_only_the_unrelated_files_that_grow_in_append_mode_are_synced(
         with QueueListener(q, handler, other):
             pass
         unrelated = [each.fileno() for each in files]
-        assert (len(q), [each for each in unrelated if each in synced]) == (0, unrelated[:2])
+        expected = unrelated[:2] if in_listener or linux.thread_writes() is None else []
+        assert (len(q), [each for each in unrelated if each in synced]) == (0, expected)
 
 
 def test_a_failed_sync_repeats_the_record_of_a_handler_that_was_added_during_the_write(
