@@ -79,11 +79,11 @@ def files_of(handler: object) -> list[File]:
     found = [file for each in others for file in _or_nothing(_files_in, each, _DEPTH, True)]
     own = _attributes(handler)
     if any(map(_flushes, variables)):
-        # Other processes may append to the same file. If the code flushes whole lines itself, a
+        # Other processes may write to the same file. If the code flushes whole lines itself, a
         # flush from outside could split a line that another thread is writing.
-        found = [File(each.file, "never") if _appends(each.file) else each for each in found]
+        found = [File(x.file, "never") if _may_be_shared(x.file) else x for x in found]
     found += (File(each, "required") for each in own if issubclass(type(each), _FILE_TYPES))
-    if any(each is _PRINT_ON_ERROR for each in variables):
+    if any(each is _PRINT_ON_ERROR for each in variables) and _is_regular(sys.stdout):
         found.append(File(sys.stdout, "optional"))
     return [each for each in found if _is_output(each.file)]
 
@@ -97,19 +97,25 @@ def _flushes(value: Any) -> bool:
     return "flush" in code.co_names or any("flush" in each for each in keywords)
 
 
-def _appends(file: Any) -> bool:
-    """Return whether the application has opened `file` in append mode."""
-    with suppress(ValueError):  # The file may be detached.
-        return _is_plain(file) and "a" in getattr(file, "mode", "")
+def _may_be_shared(file: Any) -> bool:
+    """Return whether `file` is a pipe or is in append mode, and has no compressor."""
+    with suppress(Exception):  # The file may be closed, detached or in memory.
+        appends = fcntl.fcntl(file.fileno(), fcntl.F_GETFL) & os.O_APPEND
+        return _is_plain(file) and bool(appends or not _is_regular(file))
     return False
 
 
-def _is_output(file: Any) -> bool:
+def _is_regular(file: Any) -> bool:
     try:
-        descriptor = file.fileno()
-        return file.writable() and (descriptor <= 2 or stat.S_ISREG(os.fstat(descriptor).st_mode))
+        return stat.S_ISREG(os.fstat(file.fileno()).st_mode)
     except Exception:  # The file is closed, detached or in memory.
         return False
+
+
+def _is_output(file: Any) -> bool:
+    with suppress(Exception):
+        return bool(file.writable()) and (file.fileno() <= 2 or _is_regular(file))
+    return False
 
 
 def _is_plain(file: Any) -> bool:
@@ -226,8 +232,8 @@ def _files_in(value: Any, depth: int, is_direct: bool) -> list[File]:
         return []
     if issubclass(kind, _FILE_TYPES) or compressed.format_of(kind) in ("gzip", "zstd"):
         # Another thread may be writing a file inside another object. A flush would then corrupt a
-        # compressor. A line-buffered file needs no flush, which could split that thread's line.
-        is_safe = is_direct or _is_plain(value)
+        # compressor, or block on a pipe. A line-buffered file needs no flush.
+        is_safe = is_direct or (_is_regular(value) and _is_plain(value))
         is_flushed = is_safe and not getattr(value, "line_buffering", False)
         return [File(value, "required" if is_flushed else "never")]
     if kind.__module__ in ("csv", "_csv"):  # A CSV writer refers to its file's write() method.

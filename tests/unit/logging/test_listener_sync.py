@@ -269,7 +269,6 @@ class Buffering(logging.Handler):
     files = {"tenant": open("tenant", "w")}
     def emit(self, record):
         print(record.msg)
-        print(record.msg, file=sys.stderr, flush=True)
         print(record.msg, file=shared)
         print(record.msg, file=self.files["tenant"])
         self.rows.writerow({"msg": record.msg})
@@ -301,11 +300,13 @@ def test_a_shared_file_is_not_flushed_in_the_middle_of_a_line(
         assert (len(q), log.read_text()) == (0, "0\n")
 
 
-def test_a_fallback_to_stdout_survives_a_kill(open_queue: OpenQueue, run_python: RunPython) -> None:
+def test_a_fallback_to_stdout_survives_a_kill(
+    open_queue: OpenQueue, run_python: RunPython, tmp_path: Path
+) -> None:
     _log(q := open_queue(), 3)
-    printed = run_python(f"""
+    run_python(f"""
 import logging, os, sys, mpqueue.logging
-sys.stdout = open(1, "w")
+sys.stdout = open({str(tmp_path / "out")!r}, "w")
 class Sending(logging.Handler):
     def emit(self, record):
         try:
@@ -316,7 +317,7 @@ with mpqueue.logging.QueueListener({q.path!r}, Sending()):
     pass
 os._exit(0)
 """)
-    assert (len(q), printed.split()) == (0, ["0", "1", "2"])
+    assert (len(q), (tmp_path / "out").read_text().split()) == (0, ["0", "1", "2"])
 
 
 @pytest.mark.parametrize("name", ["Printing", "Sending"])
