@@ -241,8 +241,9 @@ def test_a_new_address_after_a_switch_of_brokers(
     tmp_path: Path,
     is_lost_first: bool,
 ) -> None:
-    q, copy, alias = open_queue(), tmp_path / "copy", f"{broker.url}2"
-    os.link(broker.directory / "socket", broker.directory / "socket2")
+    q, copy = open_queue(), tmp_path / "copy"
+    os.link(broker.directory / "socket", broker.directory / f"socket{q.uuid}")
+    alias = broker.url + q.uuid
     q.put(b"before")
     forward_once(f"file:{tmp_path}/out")
     forward_once(broker.url, "--acked=skip")
