@@ -2,6 +2,7 @@
 
 import asyncio
 import builtins
+import contextvars
 import gc
 import sqlite3
 import sys
@@ -283,7 +284,10 @@ def test_an_inbox_refuses_a_copy_that_it_would_discard(q: Any, tmp_path: Path, k
             pipeline.put(item, retry, item.body, part="retry")
             assert len(retry) == 1
             q.put(item.body, headers={**item.headers, "stage": "ship"})
-        q.put(item.body, headers=item.headers)  # This is how a duplicate from a relay arrives.
+        with pytest.raises(ValueError, match="once-id"):
+            q.put(item.body, headers=item.headers)
+        # Another thread or process, such as a relay, may still put a duplicate.
+        contextvars.Context().run(q.put, item.body, headers=item.headers)
         assert len(q) == 2
 
 
