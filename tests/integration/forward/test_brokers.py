@@ -98,7 +98,7 @@ def test_forwarding_resumes_after_an_outage(
 ) -> None:
     q = open_queue()
     q.put(b"0")
-    process = forward(broker.url, *broker.extra, "--timeout", "1s")
+    process = forward(broker.url, *broker.extra)
     wait_until(lambda: len(q) == 0)
     broker.kill()
     q.put_many(numbers(1, 2000))
@@ -113,7 +113,7 @@ def test_forwarding_resumes_after_an_outage(
 
 @pytest.mark.exhaustive
 def test_forwarder_reconnects_to_a_stalled_server(
-    broker: Broker, open_queue: OpenQueue, forward: Forward
+    broker: Broker, open_queue: OpenQueue, forward: Forward, forward_once: ForwardOnce
 ) -> None:
     """When the server resumes, it still executes requests from the abandoned connection."""
     q = open_queue()
@@ -127,8 +127,11 @@ def test_forwarder_reconnects_to_a_stalled_server(
     assert any("retrying" in line for line in process.stderr)
     broker.resume()
     wait_until(lambda: len(q) == 0)
-    process.send_signal(signal.SIGTERM)
-    wait_for_exit(process)
+    # On a busy machine, this forwarder's final check could exceed its short timeout. Check the
+    # broker with a second forwarder that has the default timeout.
+    process.kill()
+    process.wait()
+    assert ": 0 sent, 0 skipped, 0 resent" in forward_once(broker.url)
     assert bodies(broker, q) == numbers(0, 1000)
 
 
