@@ -151,6 +151,9 @@ class UnsyncedFiles:
                 self._sync_streams()
                 if self._custom and self.is_durable and self._appended:
                     self._sync_appended(self._appended, streams | found)
+        except OSError:
+            self._appended = None  # It may list a file whose name has not been synced.
+            raise
         finally:
             self.close()
 

@@ -8,6 +8,7 @@ import pytest
 
 import forked
 import mpqueue
+from conftest import RunPython
 from forked_cli import run_cli
 
 
@@ -42,6 +43,31 @@ def test_the_key_of_a_returned_item_is_released_like_any_other(spool: Path, remo
         with q.consumer() as consumer:
             bodies = [item.body for item in consumer.drain(ack="on_read")]
     assert bodies == ([] if removal == "ack" else [b"job"])
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("crash", ["kill", "reboot", "reboot after a checkpoint"])
+def test_a_returned_dead_letter_can_be_put_again_after_a_crash(
+    spool: Path, run_python: RunPython, crash: str
+) -> None:
+    script = """
+        import os, sys, mpqueue
+        consumer = mpqueue.Queue(sys.argv[1]).consumer()
+        consumer.reserve().dead_letter()
+        if "checkpoint" in sys.argv[2]:
+            consumer.checkpoint()
+        os._exit(0)
+    """
+    with mpqueue.Queue(spool, key_window=10) as q:
+        q.put(b"job", key="job")
+    data = run_cli("get", spool, "--jsonl").stdout
+    assert run_cli("import", spool, stdin=data).returncode == 0
+    run_python(script, spool, crash)
+    if crash != "kill":
+        (spool / "control").unlink()
+    with mpqueue.Queue(spool) as q:
+        q.put(b"job", key="job")
+        assert len(q) == 1
 
 
 def test_the_remedy_for_an_oversized_item_is_to_raise_the_limit(spool: Path) -> None:

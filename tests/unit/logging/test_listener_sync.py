@@ -256,6 +256,25 @@ def test_a_failed_sync_repeats_the_records_of_a_handler_whose_file_is_unknown(
     assert log.read_text().split() == ["0", "bridged"]
 
 
+def test_a_failed_sync_of_an_unknown_file_is_repeated_for_its_directory(
+    open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Bridge(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            print(record.msg, file=logging.getHandlerByName("file").stream, flush=True)
+
+    q, log = open_queue(), tmp_path / "log"
+    _log(q, 1)
+    _fail_syncs(monkeypatch, log, 1)
+    monkeypatch.setattr(descriptors, "try_sync", (directories := list[str]()).append)
+    with closing(logging.FileHandler(log)) as file:
+        file.name = "file"
+        with QueueListener(q, Bridge()):
+            assert q.join(timeout=100)
+    assert log.read_text().split() == ["0"]
+    assert str(tmp_path) in directories
+
+
 @pytest.mark.each_value
 @pytest.mark.parametrize("durability", ["group", "none"])
 def test_buffered_output_survives_a_kill_after_the_acks(
