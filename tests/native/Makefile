@@ -18,9 +18,9 @@ SOURCES := $(wildcard */test_*.c)
 TESTS := $(sort $(patsubst test_%.c,%,$(notdir $(SOURCES))))
 $(if $(TESTS),,$(error no tests found))
 $(if $(filter $(words $(SOURCES)),$(words $(TESTS))),,$(error two tests have the same file name))
-# If MPQ_SAMPLE is 0, 1 or 2, only that third of the tests runs under Valgrind, musl and qemu.
+# If MPQ_SAMPLE is 0 to 5, only that sixth of the tests runs under Valgrind, musl and qemu.
 SAMPLED_TESTS := $(if $(MPQ_SAMPLE),$(shell printf '%s\n' $(TESTS) | \
-	awk 'NR % 3 == $(MPQ_SAMPLE) % 3'),$(TESTS))
+	awk 'NR % 6 == $(MPQ_SAMPLE)'),$(TESTS))
 $(if $(SAMPLED_TESTS),,$(error MPQ_SAMPLE selects no tests))
 vpath test_%.c $(sort $(dir $(SOURCES)))
 HEADERS := $(CORE_HEADERS) $(wildcard *.h)

@@ -16,6 +16,7 @@ import pytest
 TESTS = Path(__file__).resolve().parents[1]
 FULL = os.environ.get("MPQ_FULL") == "1"
 SAMPLE = os.environ.get("MPQ_SAMPLE")
+SAMPLES = 6  # .ci/run, tests/native/Makefile and seeded.py use the same number.
 
 
 def size(default: int, *, full: int) -> int:
@@ -57,30 +58,32 @@ def pytest_pycollect_makeitem() -> Generator[None, object, object]:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """If MPQ_SAMPLE is 0, 1 or 2, run only that third of the costly tests.
+    """If MPQ_SAMPLE is a number from 0 to 5, run only that sixth of the cases.
 
-    A test with four or more cases runs a third of them. An exhaustive test with fewer cases runs in
-    one of the three samples, unless it is marked `essential`.
+    Every case belongs to at least one sample. A test that is marked `essential` runs all of its
+    cases in every sample, and a test of the default suite runs at least one.
     """
     if not SAMPLE:
         return
+    if int(SAMPLE) not in range(SAMPLES):
+        raise pytest.UsageError(f"MPQ_SAMPLE is {SAMPLE}; use a number from 0 to {SAMPLES - 1}")
     tests = defaultdict[str, list[pytest.Item]](list)
     for item in items:
-        tests[item.nodeid.partition("[")[0]].append(item)
+        if not item.get_closest_marker("essential"):
+            tests[item.nodeid.partition("[")[0]].append(item)
     omitted = set()
     for name, cases in tests.items():
         generator = random.Random(name)
-        if len(cases) > 3:
-            generator.shuffle(cases)
-            omitted.update(set(cases) - set(cases[int(SAMPLE) :: 3]))
-        elif generator.randrange(3) != int(SAMPLE):
-            omitted.update(filter(_may_be_omitted, cases))
+        generator.shuffle(cases)
+        first = (int(SAMPLE) + generator.randrange(SAMPLES)) % SAMPLES
+        chosen = cases[first::SAMPLES] or list(filter(_is_default, cases))[:1]
+        omitted |= set(cases) - set(chosen)
     config.hook.pytest_deselected(items=list(omitted))
     items[:] = [item for item in items if item not in omitted]
 
 
-def _may_be_omitted(case: pytest.Item) -> bool:
-    return bool(case.get_closest_marker("exhaustive")) and not case.get_closest_marker("essential")
+def _is_default(case: pytest.Item) -> bool:
+    return not (case.get_closest_marker("extended") or case.get_closest_marker("exhaustive"))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -699,7 +699,7 @@ def main() -> int:
     parser.add_argument("--built", type=Path, help="existing build directory for the same core")
     parser.add_argument("--trust", action="store_true", help="skip the runs on the unmodified core")
     parser.add_argument(
-        "--sample", type=int, choices=range(3), help="test this third of the C bugs"
+        "--sample", type=int, choices=range(6), help="test this sixth of the C bugs"
     )
     options = parser.parse_args()
     bugs = [b for b in BUGS if not options.only or any(part in b.name for part in options.only)]
@@ -707,7 +707,7 @@ def main() -> int:
         parser.error("no bug has such a name")
     if options.sample is not None:
         native = [bug for bug in bugs if bug.command[0] != "pytest"]
-        for bug in set(native) - set(native[options.sample :: 3]):
+        for bug in set(native) - set(native[options.sample :: 6]):
             bug.modified(NATIVE)  # Fail if the bug no longer matches the source.
             bugs.remove(bug)
     bugs.sort(key=lambda bug: bug.file not in EVERYWHERE)  # the longest builds first

@@ -12,7 +12,6 @@ MODELS = sorted(path.stem for path in HERE.glob("*.pml") if path.stem != "killer
 
 
 @pytest.mark.exhaustive
-@pytest.mark.essential
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("model", MODELS)
 def test_model_holds_and_its_broken_variants_fail(model: str) -> None:
