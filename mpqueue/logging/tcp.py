@@ -7,6 +7,7 @@ the end of the stream from recv(). Unix sockets need no check, because their fir
 
 import contextlib
 import os
+import select
 import socket
 import sys
 import time
@@ -48,6 +49,19 @@ def reconnect_if_closed(handler: Any) -> None:
     with contextlib.closing(old), contextlib.suppress(OSError):
         while state == linux.TCP_CLOSE_WAIT and os.read(old.fileno(), 65536):
             pass
+
+
+def await_space(handler: Any, timeout_s: float) -> None:
+    """Raise TimeoutError if the server stops reading and the handler's socket has no timeout.
+
+    A send would block every handler of the listener. A timeout on the socket itself could leave a
+    part of a record in the stream. This function also applies to Unix sockets.
+    """
+    sock = _socket(handler)
+    if isinstance(sock, socket.socket) and sock.gettimeout() is None and sock.fileno() >= 0:
+        (poller := select.poll()).register(sock, select.POLLOUT)
+        if not poller.poll(1000 * timeout_s):
+            raise TimeoutError(f"the server of {handler!r} has stopped reading")
 
 
 def confirm(handler: Any) -> None:

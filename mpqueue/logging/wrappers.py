@@ -40,7 +40,7 @@ _FLUSHING_EMITS = (
     logging.handlers.BaseRotatingHandler.emit,
     logging.handlers.WatchedFileHandler.emit,
 )
-_HTTP_TIMEOUT_S = 60.0
+_NETWORK_TIMEOUT_S = 60.0
 _ROTATING = logging.handlers.BaseRotatingHandler
 _CHEAP_FLUSHES = (
     None,
@@ -398,7 +398,7 @@ def _checked_connection(
         connection.response_class = Response
         # A server that never answers would otherwise block every handler of the listener.
         if not isinstance(connection.timeout, int | float):
-            connection.timeout = socket.getdefaulttimeout() or _HTTP_TIMEOUT_S
+            connection.timeout = socket.getdefaulttimeout() or _NETWORK_TIMEOUT_S
     return connection
 
 
@@ -419,6 +419,7 @@ def _checked_emit(handler: Any, name: str, emit: Callable[..., Any], record: Any
         return emit(record)
     try:
         tcp.reconnect_if_closed(handler)
+        tcp.await_space(handler, _NETWORK_TIMEOUT_S)
         _call(handler, name, emit, record)
         tcp.confirm(handler)
     except OSError:
