@@ -484,7 +484,7 @@ class _Snapshot:
             "magic": layout.CURSOR_MAGIC,
             "version": layout.FORMAT_VERSION,
             "slot_bytes": layout.CURSOR_HEADER + len(bitmap),
-            "number": 1,
+            "number": layout.BACKUP_CURSOR_NUMBER,
             "uuid": bytes.fromhex(self._meta.files_uuid),
             "window_start": acks.window_start,
             "window_position": acks.window_position,

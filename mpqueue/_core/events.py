@@ -65,6 +65,13 @@ def report_events(
             "producers repeat earlier puts",
             path,
         )
+    if events & _native.EVENT_LEFTOVERS:
+        log.warn(
+            "%s: the queue was restored from a copy, and the segment files that are not part of "
+            "that copy were moved to corrupt/. Their items will not be delivered; check whether "
+            "your producers must put them again",
+            path,
+        )
     # A backup never contains the file `dead/control`. If that file exists when a backup is first
     # opened, the backup was copied over an existing queue whose dead-letter queue remains.
     replaced = events & _native.EVENT_RESTORED and os.path.exists(f"{path}/dead/control")

@@ -90,6 +90,7 @@ BATCH_MAX: Final = 4096
 """The maximum number of items in an atomic batch."""
 
 CURSOR_HEADER: Final = 512
+BACKUP_CURSOR_NUMBER: Final = 1  # Opening a queue always gives a cursor slot a higher number.
 CURSOR_ATTEMPTS: Final = 224
 
 RING: Final = 16384

@@ -357,6 +357,18 @@ def read_cursor(directory: Path, meta: Meta) -> tuple[Cursor | None, list[Findin
     return best, findings
 
 
+def check_whole_backup(directory: Path, meta: Meta, cursor: Cursor | None) -> None:
+    """Raise FormatError if a backup was restored only in part, as recovery does."""
+    is_later = cursor is not None and cursor.number > layout.BACKUP_CURSOR_NUMBER
+    # Read `meta` again, because another process may just have opened the backup.
+    if is_later and meta.is_unopened_backup and read_meta(directory)[0].is_unopened_backup:
+        raise FormatError(
+            f"{directory}: the file `meta` is from a backup, but `cursor` is not. To keep the "
+            "queue's items, delete `meta` and run `mpqueue repair`. To replace them, copy all of "
+            "the backup's files over the closed queue"
+        )
+
+
 def _cursor(path: Path, slot: bytes, meta: Meta) -> Cursor | None:
     values = layout.CURSOR_SLOT.unpack(slot)
     at = layout.CURSOR_SLOT.offset("hash")

@@ -755,6 +755,7 @@ uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uin
 #define MPQ_EVENT_STALLED_PUT (1u << 7)
 #define MPQ_EVENT_RESTORED (1u << 8) /* This is the first open of a backup. */
 #define MPQ_EVENT_KEYS_LOST (1u << 9) /* A rebuild found the `keys` file missing or corrupt. */
+#define MPQ_EVENT_LEFTOVERS (1u << 10) /* Segments from before a restore were quarantined. */
 struct mpq_event_info {
     uint64_t lost_items, lost_bytes, lock_holder_pid, producer_pid, torn_items, recovered_at_most;
     mpq_status dead_status;

@@ -288,6 +288,7 @@ static int module_exec(PyObject *module)
         PyModule_AddIntConstant(module, "EVENT_RECOVERED", MPQ_EVENT_RECOVERED) < 0 ||
         PyModule_AddIntConstant(module, "EVENT_RESTORED", MPQ_EVENT_RESTORED) < 0 ||
         PyModule_AddIntConstant(module, "EVENT_END_UNKNOWN", MPQ_EVENT_END_UNKNOWN) < 0 ||
+        PyModule_AddIntConstant(module, "EVENT_LEFTOVERS", MPQ_EVENT_LEFTOVERS) < 0 ||
         PyModule_AddIntConstant(module, "EVENT_KEYS_LOST", MPQ_EVENT_KEYS_LOST) < 0 ||
         PyModule_AddIntConstant(module, "EVENT_NO_SEMAPHORE", MPQ_EVENT_NO_SEMAPHORE) < 0 ||
         PyModule_AddIntConstant(module, "EVENT_DEAD", MPQ_EVENT_DEAD_LETTER_FAILED) < 0)

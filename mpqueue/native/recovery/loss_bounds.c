@@ -204,6 +204,8 @@ mpq_status mpq_quarantine_abandoned(struct mpq_queue *queue, const struct mpq_me
                 kept--;
         }
     }
+    if (kept < found->count && !dry_run)
+        mpq_event_post(queue, MPQ_EVENT_LEFTOVERS);
     found->count = kept;
     return MPQ_OK;
 }

@@ -31,6 +31,9 @@
 #include "log/generations.h"
 #include "recovery/loss_bounds.h"
 
+/* A backup gives both cursor slots this number. Opening a queue always writes a higher one. */
+#define BACKUP_CURSOR_NUMBER 1
+
 /* ---- reading the cursor file */
 
 static mpq_status load_cursor(struct mpq_rebuild_state *r, struct mpq_error *error)
@@ -127,6 +130,21 @@ static mpq_status check_owner(struct mpq_rebuild_state *r, const struct mpq_gene
         r->queue->path);
 }
 
+/* Fails if a backup was restored only in part. A rebuild would otherwise take the queue's newer
+ * segments for leftovers, although the cursor still depends on them. */
+static mpq_status check_whole_backup(const struct mpq_rebuild_state *r,
+                                     const struct mpq_meta_slot *meta, struct mpq_error *error)
+{
+    const struct mpq_cursor_slot *head = (void *)r->slots[0];
+    if (!mpq_meta_is_unopened_backup(meta) || head->number <= BACKUP_CURSOR_NUMBER)
+        return MPQ_OK;
+    return mpq_fail(error, MPQ_FORMAT,
+                    "%s: the file `meta` is from a backup, but `cursor` is not; nothing was "
+                    "changed. To keep the queue's items, delete `meta` and run `mpqueue repair`. "
+                    "To replace them, copy all of the backup's files over the closed queue",
+                    r->queue->path);
+}
+
 static uint64_t new_epoch(struct mpq_queue *queue, const struct mpq_meta_slot *meta)
 {
     uint32_t salt = 0;
@@ -139,6 +157,8 @@ static mpq_status run_rebuild(struct mpq_rebuild_state *r, struct mpq_meta_slot 
                               struct mpq_error *error)
 {
     mpq_status status = load_cursor(r, error);
+    if (status == MPQ_OK)
+        status = check_whole_backup(r, meta, error);
     if (status == MPQ_OK)
         status = mpq_rebuild_load_format_1(r, boot_id, error);
     if (status == MPQ_OK)

@@ -21,6 +21,7 @@
 #include "shm/dead_process.h"
 #include "shm/file_lock.h"
 #include "shm/handle.h"
+#include "shm/meta.h"
 #include "shm/semaphore.h"
 #include "shm/sigbus.h"
 #include "shm/wait.h"
@@ -377,7 +378,7 @@ mpq_status mpq_check_files_exist(struct mpq_queue *queue, struct mpq_error *erro
     const bool meta = now.st_nlink > 0 && now.st_ino == queue->meta_inode;
     if (meta && queue->incarnation == 0)
         return MPQ_OK; /* During open, the control file may still have its temporary name. */
-    if (meta) {
+    if (meta && !mpq_meta_is_overwritten(queue)) {
         if (mpq_stat_own_file(queue, "control", queue->control_inode, &now) == 0) {
             if (now.st_ino == queue->control_inode)
                 return MPQ_OK;

@@ -95,6 +95,25 @@ mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
     return MPQ_OK;
 }
 
+static bool has_own_uuid(const struct mpq_queue *queue, const struct mpq_meta_slot *slot)
+{
+    const uint8_t *uuid = slot->previous_uuid_count != 0 ? slot->own_uuid : slot->uuid;
+    return memcmp(uuid, queue->own_uuid, sizeof queue->own_uuid) == 0;
+}
+
+bool mpq_meta_is_overwritten(struct mpq_queue *queue)
+{
+    /* Every flush calls this function, so first read only the UUIDs. The complete read then rules
+     * out corruption, and a descriptor that other code has closed. */
+    struct mpq_meta_slot meta;
+    struct mpq_error ignored;
+    const size_t bytes = offsetof(struct mpq_meta_slot, previous_uuids);
+    if (mpq_io_read(queue->io, atomic_load(&queue->meta_file.number), &meta, bytes, 0) == 0 &&
+        has_own_uuid(queue, &meta))
+        return false;
+    return mpq_meta_read(queue, &meta, &ignored) == MPQ_OK && !has_own_uuid(queue, &meta);
+}
+
 /* Writes and syncs one slot and then the other. Each update starts with the slot that the previous
  * update wrote second. If the previous update was interrupted, that slot may be incomplete or not
  * durable, and the other slot is the only good copy. The good copy is thus overwritten only after

@@ -19,6 +19,10 @@ mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
 mpq_status mpq_meta_read_durable(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                                  struct mpq_error *error);
 
+/* Returns true if the meta file now describes another queue than the handle's, as after cp has
+ * copied a backup over the open queue. The result is false if the file is unreadable. */
+bool mpq_meta_is_overwritten(struct mpq_queue *queue);
+
 /* Returns a fingerprint that is used to detect files restored from a copy, or 0 if it cannot be
  * computed. The fingerprint changes when the meta file is written or the control file is
  * replaced. */

@@ -82,6 +82,44 @@ def test_a_backup_copied_over_a_queue_has_exactly_its_items(
         assert (len(queue), queue.stats().lost_items, queue.stats().torn_items) == (0, 0, 0)
 
 
+@pytest.mark.parametrize("acked", [0, 20])
+def test_a_backup_that_replaces_only_missing_files_is_refused(
+    spool: Path, tmp_path: Path, acked: int
+) -> None:
+    bodies = [bytes([number]) * 9000 for number in range(40)]
+    with mpqueue.Queue(spool, segment_size=65536) as queue, queue.consumer() as consumer:
+        queue.put(bodies[0])
+        mpqueue.backup(spool, tmp_path / "old")
+        queue.put_many(bodies[1:], atomic=False)
+        for _ in range(acked):
+            consumer.take()
+    (spool / "meta").unlink()
+    for path in (tmp_path / "old").iterdir():
+        if not (spool / path.name).exists():
+            shutil.copy2(path, spool)
+    for call in mpqueue.Queue, mpqueue.repair, mpqueue.inspect:
+        with pytest.raises(mpqueue.FormatError, match="delete `meta` and run `mpqueue repair`"):
+            call(spool)
+    (spool / "meta").unlink()
+    assert mpqueue.repair(spool).lost_items == 0
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        assert [item.body for item in consumer.drain(ack="on_read")] == bodies[acked:]
+
+
+@pytest.mark.parametrize("later", [1, 30])
+def test_leftover_segments_are_reported(
+    spool: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, later: int
+) -> None:
+    with mpqueue.Queue(spool, segment_size=65536) as queue:
+        queue.put(b"saved")
+        mpqueue.backup(spool, tmp_path / "old")
+        queue.put_many([bytes(9000)] * later, atomic=False)
+    shutil.copytree(tmp_path / "old", spool, dirs_exist_ok=True)
+    for _ in range(2):
+        mpqueue.Queue(spool).close()
+    assert caplog.text.count("Their items will not be delivered") == (later > 1)
+
+
 @pytest.mark.parametrize("new_epoch", [False, True])
 def test_inspect_agrees_with_recovery_about_a_restored_plain_copy(
     spool: Path, tmp_path: Path, new_epoch: bool

@@ -1,6 +1,7 @@
-"""A running consumer stops if an older copy of the queue undoes its progress."""
+"""Producers and the consumer stop if an older copy is written over the open queue."""
 
 import shutil
+import subprocess
 from contextlib import suppress
 from pathlib import Path
 
@@ -56,3 +57,35 @@ def test_a_restarted_consumer_notices_an_older_copy(spool: Path, tmp_path: Path)
         consumer.reserve(timeout=0)
     with suppress(mpqueue.MpqueueError):
         q.close()
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("durability", ["group", "sync"])
+@pytest.mark.parametrize("recreated", [False, True])
+def test_puts_fail_after_a_backup_is_copied_over_the_open_queue(
+    spool: Path, tmp_path: Path, durability: str, recreated: bool
+) -> None:
+    with mpqueue.Queue(spool, segment_size=1 << 16, durability=durability) as q:
+        q.put(b"saved")
+    mpqueue.backup(spool, tmp_path / "backup")
+    if recreated:
+        mpqueue.destroy(spool)
+    with mpqueue.Queue(spool, segment_size=1 << 16, durability=durability) as q:
+        q.put_many([bytes(9000)] * 20, atomic=False)
+        subprocess.run(["cp", "-a", f"{tmp_path}/backup/.", spool], check=True)
+        with pytest.raises(mpqueue.QueueRemoved):
+            q.put(b"new")
+        with pytest.raises(mpqueue.MpqueueError, match="close the queue in every process"):
+            mpqueue.Queue(spool).close()
+    with mpqueue.Queue(spool) as q, q.consumer() as consumer:
+        assert [item.body for item in consumer.drain(ack="on_read")] == [b"saved"]
+
+
+@pytest.mark.parametrize("corrupt_bytes", [4096, 8192])
+def test_corruption_of_meta_is_not_mistaken_for_a_restore(spool: Path, corrupt_bytes: int) -> None:
+    with mpqueue.Queue(spool) as q:
+        q.put(b"1")
+        with (spool / "meta").open("r+b") as file:
+            file.write(bytes(corrupt_bytes))
+        q.put(b"2")
+        assert len(q) == 2
