@@ -302,7 +302,7 @@ class Report(NamedTuple):
                 else "use --strict to stop before a rejected item is counted as lost"
             )
             others = f". For the other items: {advice}" if lost > rejected else ""
-            advice = f"the sink rejected {count(rejected, 'resent item')}; {remedy}{others}"
+            advice = f"the sink rejected {rejected} of the lost items; {remedy}{others}"
         if resendable:
             advice = (
                 f"the other {resendable} of the {lost + resendable} missing items can still be "

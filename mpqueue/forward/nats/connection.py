@@ -67,7 +67,8 @@ class Connection(BaseSink):
         self._warned: set[str] = set()
         self._stream = self._subject = ""
         self._sends_to = ""  # This differs from `_subject` while a former name is being checked.
-        self._created = 0  # A hash of the stream's creation time on the latest connection.
+        self._created = 0  # The result of _identify() on the latest connection.
+        self._created_by_group: dict[str, int] = {}  # That result for each known Raft group.
         self._leader = ""  # The name and election time of the stream's leader on this connection.
         self._limits: dict[str, int] = {}
         self._rollout = Rollout(options)
@@ -125,7 +126,7 @@ class Connection(BaseSink):
         asked_at = monotonic()
         raw = await self._removals.count_subjects(self._subject)
         checked_before = bool(self._leader)
-        self._created, self._leader = hash_created(raw["created"]), leader_of(raw)
+        self._created, self._leader = self._identify(raw), leader_of(raw)
         found, settings = parse_info(raw), raw["config"]
         if not retention.stores_subject(settings, self._subject):
             raise SinkUnavailable(f"the subject was removed from the stream {self._stream}")
@@ -174,6 +175,20 @@ class Connection(BaseSink):
             shortages = retention.find_shortages(config, self._state, free, self._size_max[0])
             self.unverified += tuple(shortages)
 
+    def _identify(self, stream_info: Any) -> int:
+        """Return a hash of the stream's creation time, which stays the same after an election.
+
+        The server that has restored a replicated stream reports another creation time than the
+        other replicas do. Every new or restored stream gets a Raft group with a random name, so the
+        first time that was seen for a group applies to all of its servers. The group name of a
+        single replica is not random in every version of NATS.
+        """
+        created = hash_created(stream_info["created"])
+        group = (stream_info.get("cluster") or {}).get("raft_group")
+        if not group or group.startswith("S-R1"):
+            return created
+        return self._created_by_group.setdefault(group, created)
+
     def _warn_once(self, text: str) -> None:
         if text not in self._warned:
             self._warned.add(text)
@@ -204,7 +219,7 @@ class Connection(BaseSink):
         the forwarder reconnect and start a new check, which searches for gaps.
         """
         check_leader(raw := await self._request("STREAM.INFO", **arguments))
-        if self._leader and hash_created(raw["created"]) != self._created:
+        if self._leader and self._identify(raw) != self._created:
             raise SinkChanged(f"the stream {self._stream} was recreated")
         if self._leader and self._clustered and leader_of(raw) != self._leader:
             raise SinkUnavailable(f"the stream {self._stream} has a new leader")

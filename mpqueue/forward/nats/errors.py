@@ -24,8 +24,8 @@ WRONG_LAST_SEQUENCE = 10071
 INVALID_ROLLUP = 10111
 FORBIDDEN = "permissions violation"
 NO_LEADER = (
-    "JetStream has no leader; check that a majority of the cluster's servers are running and have "
-    "free storage"
+    "JetStream has no leader, which is normal during an election. If this lasts, check that a "
+    "majority of the cluster's servers are running and have free storage"
 )
 NO_GREETING = (
     f"{NO_RESPONSE}; check that it is running and that the URL's port is a NATS client port"

@@ -182,8 +182,8 @@ def find_weakness(
     if clustered and config["num_replicas"] == 1:
         return (
             f"the stream {stream} has one replica in a cluster, so messages lost in a restart "
-            f"of its server could appear to be purged; run nats stream edit {stream} --replicas 3. "
-            "If the stream is on a single server behind a leaf node, connect to that server instead"
+            "of its server could appear to be purged. If that server is behind a leaf node, "
+            f"connect to it directly. Otherwise, run nats stream edit {stream} --replicas 3"
         )
     # If one Raft log entry has the end of an atomic batch and the start of another, NATS 2.15 can
     # take a Raft snapshot just before that entry. A replica that loads the snapshot skips some

@@ -34,6 +34,7 @@ from mpqueue.forward.nats.publisher import limit_resend, predecessors
 from mpqueue.forward.nats.receipt import (
     Receipt,
 )
+from mpqueue.forward.nats.rollback import LastStored
 from mpqueue.forward.nats.servers import disconnect
 from mpqueue.forward.nats.timeout import unless_server_gone
 from mpqueue.forward.record import Record, Source
@@ -80,6 +81,9 @@ class NatsSubject(Checker):
         own = loaded.get(self._subject, Baseline())
         self._saved_findings = own.findings
         self._baselines = loaded | self._baselines | {self._subject: own.caught_up(source)}
+        for each in (*self._baselines.values(), own):  # This subject's baseline takes precedence.
+            if created := LastStored(*each.last_stored).created:
+                self._created_by_group[each.group] = created
         self._background.start()
         self._run(self._connect())
 

@@ -1,4 +1,4 @@
-"""The NATS sink works with a real cluster that is reloaded or is still creating the stream."""
+"""The NATS sink works with a real cluster that is reloaded, restored or still creating a stream."""
 
 import json
 import signal
@@ -17,6 +17,7 @@ from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, forward_once, run_server
 from mpqueue.forward import Forwarder, open_sink
 from test_failover import require_recent_nats
+from test_nats_restores import take_snapshot
 
 pytestmark = pytest.mark.exhaustive
 
@@ -111,6 +112,31 @@ def test_a_first_connection_waits_for_a_stream_that_is_being_created(
     with mock.patch.object(Client, "publish", publish):
         forward_once(f"nats://me:{PASSWORD}@127.0.0.1:{first.port}", "--create")
     assert (bodies(cluster, q), responses) == (ITEMS, [])
+
+
+def test_an_election_is_not_mistaken_for_another_restore(
+    cluster: NatsCluster, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    def forward(*arguments: str) -> str:
+        return forward_once(cluster.url, "--retry-timeout=120s", *arguments)
+
+    def ask(operation: str) -> Any:
+        return cluster.ask(cluster.leader(), lambda js: js._api_request(f"$JS.API.{operation}.mpq"))
+
+    q = open_queue()
+    forward("--create")
+    restore = take_snapshot(cluster.leader())
+    restore()
+    q.put_many(ITEMS)
+    assert "10 sent" in forward()
+    ask("STREAM.PURGE")
+    forward()
+    leader = cluster.leader()
+    while cluster.leader() is leader:
+        ask("STREAM.LEADER.STEPDOWN")
+    assert ": 0 sent, 0 skipped, 0 resent" in forward()
+    restore()
+    assert "10 resent" in forward()
 
 
 class FiveServers(NatsCluster):

@@ -511,7 +511,7 @@ def test_a_rejected_resend_is_named_as_the_cause(
     client.execute("DELETE FROM mpq_message; DELETE FROM mpq_source")
     client.execute(f"ALTER TABLE mpq_message ADD CONSTRAINT picky CHECK (seq <> {rejected})")
     text = forward_once(url, *["--strict"] * strict, code=5)
-    assert "the sink rejected 1 resent item" in text
+    assert "the sink rejected 1 of the lost items" in text
     assert "increase" not in text
     client.execute("ALTER TABLE mpq_message DROP CONSTRAINT picky")
     assert f"{4 - rejected if strict else 0} resent, 0 lost" in forward_once(url, "--strict")
