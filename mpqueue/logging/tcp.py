@@ -11,6 +11,7 @@ import select
 import socket
 import sys
 import time
+import weakref
 from logging.handlers import SocketHandler, SysLogHandler
 from typing import Any
 
@@ -18,6 +19,7 @@ from mpqueue._util import linux
 from mpqueue._util.deadlines import monotonic
 
 _CONFIRM_S = 5.0
+_stalled = weakref.WeakSet[socket.socket]()  # The sockets whose last wait for space timed out.
 
 
 def reconnect_if_closed(handler: Any) -> None:
@@ -55,13 +57,16 @@ def await_space(handler: Any, timeout_s: float) -> None:
     """Raise TimeoutError if the server stops reading and the handler's socket has no timeout.
 
     A send would block every handler of the listener. A timeout on the socket itself could leave a
-    part of a record in the stream. This function also applies to Unix sockets.
+    part of a record in the stream. After a timeout, later calls fail at once for as long as the
+    buffer is full. This function also applies to Unix sockets.
     """
     sock = _socket(handler)
     if isinstance(sock, socket.socket) and sock.gettimeout() is None and sock.fileno() >= 0:
         (poller := select.poll()).register(sock, select.POLLOUT)
-        if not poller.poll(1000 * timeout_s):
+        if not poller.poll(0 if sock in _stalled else 1000 * timeout_s):
+            _stalled.add(sock)
             raise TimeoutError(f"the server of {handler!r} has stopped reading")
+        _stalled.discard(sock)
 
 
 def confirm(handler: Any) -> None:

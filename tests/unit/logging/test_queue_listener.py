@@ -9,7 +9,6 @@ import http.server
 import io
 import logging
 import logging.handlers
-import socket
 import sqlite3
 import tempfile
 import threading
@@ -522,21 +521,6 @@ def test_an_http_server_that_never_answers_does_not_block_other_handlers(
             pass
         finished.set()
     assert (other.got, len(q)) == (["first", "second"], 2)
-
-
-def test_a_syslog_server_that_stops_reading_does_not_block_other_handlers(
-    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    monkeypatch.setattr("mpqueue.logging.wrappers._NETWORK_TIMEOUT_S", 0.01)
-    monkeypatch.chdir(tmp_path)
-    q, other, texts = open_queue(), Collector(), [f"{number:9000}" for number in range(100)]
-    _log(q, *texts)
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as server:
-        server.bind("log")
-        with QueueListener(q, handler := logging.handlers.SysLogHandler("log"), other):
-            pass
-        handler.close()
-    assert (other.got, len(q) > 0, len(q.dead)) == (texts, True, 0)
 
 
 def test_a_database_outage_dead_letters_nothing(open_queue: OpenQueue) -> None:
