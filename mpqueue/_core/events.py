@@ -68,8 +68,8 @@ def report_events(
     if events & _native.EVENT_LEFTOVERS:
         log.warn(
             "%s: the queue was restored from a copy, and the segment files that are not part of "
-            "that copy were moved to corrupt/. Their items will not be delivered; check whether "
-            "your producers must put them again",
+            "that copy were moved to corrupt/. If the replaced queue had unacked items that the "
+            "copy lacks, your producers must put those items again",
             path,
         )
     # A backup never contains the file `dead/control`. If that file exists when a backup is first

@@ -357,8 +357,8 @@ def read_cursor(directory: Path, meta: Meta) -> tuple[Cursor | None, list[Findin
     return best, findings
 
 
-def check_whole_backup(directory: Path, meta: Meta, cursor: Cursor | None) -> None:
-    """Raise FormatError if a backup was restored only in part, as recovery does."""
+def check_cursor_is_from_backup(directory: Path, meta: Meta, cursor: Cursor | None) -> None:
+    """Raise FormatError if `meta` was restored from a backup but `cursor` was not."""
     is_later = cursor is not None and cursor.number > layout.BACKUP_CURSOR_NUMBER
     # Read `meta` again, because another process may just have opened the backup.
     if is_later and meta.is_unopened_backup and read_meta(directory)[0].is_unopened_backup:

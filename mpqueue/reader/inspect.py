@@ -17,7 +17,7 @@ from mpqueue._util.deadlines import monotonic
 from mpqueue.exceptions import QueueInUse
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Liveness, Member, members, read_control
-from mpqueue.reader.files import check_whole_backup, read_cursor, read_meta, xxh64
+from mpqueue.reader.files import check_cursor_is_from_backup, read_cursor, read_meta, xxh64
 from mpqueue.reader.frame import (
     CLAIMED,
     CORRUPT,
@@ -143,7 +143,7 @@ class Inspection:
         self.meta, self.findings = read_meta(self.path)
         # Read the cursor before the control file, so that `cursor` is never newer than `control`.
         self.cursor, findings = read_cursor(self.path, self.meta)
-        check_whole_backup(self.path, self.meta, self.cursor)
+        check_cursor_is_from_backup(self.path, self.meta, self.cursor)
         self.control = read_control(self.path, self.meta)
         self.findings += findings
         trusted = self.control if self.control is not None and self.control.current else None

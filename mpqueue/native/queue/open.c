@@ -345,7 +345,7 @@ static mpq_status map_live_control(struct mpq_queue *queue, struct mpq_error *er
         if (status == MPQ_OK && mpq_meta_is_unopened_backup(&meta))
             return mpq_fail(error, MPQ_REMOVED,
                             "%s: a backup was copied over the queue while it was open; close the "
-                            "queue in every process, then open it again",
+                            "queue in every process, then repeat the restore",
                             queue->path);
         if (status == MPQ_OK)
             mpq_load_identity(queue, &meta);

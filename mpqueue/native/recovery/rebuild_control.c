@@ -130,10 +130,26 @@ static mpq_status check_owner(struct mpq_rebuild_state *r, const struct mpq_gene
         r->queue->path);
 }
 
-/* Fails if a backup was restored only in part. A rebuild would otherwise take the queue's newer
- * segments for leftovers, although the cursor still depends on them. */
-static mpq_status check_whole_backup(const struct mpq_rebuild_state *r,
-                                     const struct mpq_meta_slot *meta, struct mpq_error *error)
+/* Fails if the copying of a backup was interrupted before the cursor file was complete. Without
+ * that file, a rebuild could not count the items of the segments that are missing too. */
+static mpq_status check_backup_has_cursor(const struct mpq_rebuild_state *r,
+                                          const struct mpq_meta_slot *meta, struct mpq_error *error)
+{
+    if (!mpq_meta_is_unopened_backup(meta) || r->options->repair ||
+        mpq_cursor_missing_bytes(r->queue) == 0)
+        return MPQ_OK;
+    return mpq_fail(error, MPQ_FORMAT,
+                    "%s: this copy of a backup is incomplete, because the file `cursor` is missing "
+                    "or too short; nothing was changed. Copy the backup again, or run `mpqueue "
+                    "repair` to continue with the remaining items",
+                    r->queue->path);
+}
+
+/* Fails if the meta file was restored from a backup, but the cursor file was not. A rebuild would
+ * take the queue's newer segments for leftovers, although their items may be unacked. */
+static mpq_status check_cursor_is_from_backup(const struct mpq_rebuild_state *r,
+                                              const struct mpq_meta_slot *meta,
+                                              struct mpq_error *error)
 {
     const struct mpq_cursor_slot *head = (void *)r->slots[0];
     if (!mpq_meta_is_unopened_backup(meta) || head->number <= BACKUP_CURSOR_NUMBER)
@@ -156,9 +172,11 @@ static mpq_status run_rebuild(struct mpq_rebuild_state *r, struct mpq_meta_slot 
                               const char *boot_id, struct mpq_generations *found,
                               struct mpq_error *error)
 {
-    mpq_status status = load_cursor(r, error);
+    mpq_status status = check_backup_has_cursor(r, meta, error);
     if (status == MPQ_OK)
-        status = check_whole_backup(r, meta, error);
+        status = load_cursor(r, error);
+    if (status == MPQ_OK)
+        status = check_cursor_is_from_backup(r, meta, error);
     if (status == MPQ_OK)
         status = mpq_rebuild_load_format_1(r, boot_id, error);
     if (status == MPQ_OK)

@@ -249,6 +249,7 @@ def test_segments_reclaimed_during_a_backup_are_copied_intact(
         assert min(int(path.name[-12:]) for path in spool.glob("segment-*")) > 5
     assert result.items == 50
     shutil.copytree(tmp_path / "copy", tmp_path / "bare", ignore=shutil.ignore_patterns("cursor"))
+    assert mpqueue.repair(tmp_path / "bare").lost_items == 0
     assert bodies(tmp_path / "copy") == bodies(tmp_path / "bare") == expected
 
 

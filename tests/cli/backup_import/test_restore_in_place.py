@@ -106,6 +106,25 @@ def test_a_backup_that_replaces_only_missing_files_is_refused(
         assert [item.body for item in consumer.drain(ack="on_read")] == bodies[acked:]
 
 
+@pytest.mark.parametrize("remedy", ["copy", "repair"])
+def test_an_interrupted_copy_of_a_backup_is_refused(
+    spool: Path, tmp_path: Path, remedy: str
+) -> None:
+    with mpqueue.Queue(tmp_path / "original") as queue:
+        queue.put(b"saved")
+    mpqueue.backup(tmp_path / "original", old := tmp_path / "old")
+    shutil.copytree(old, spool, ignore=shutil.ignore_patterns("cursor"))
+    for _ in range(2):
+        with pytest.raises(mpqueue.FormatError, match="copy of a backup is incomplete"):
+            mpqueue.Queue(spool)
+    if remedy == "copy":
+        shutil.copy2(old / "cursor", spool)
+    else:
+        mpqueue.repair(spool)
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        assert [item.body for item in consumer.drain(ack="on_read")] == [b"saved"]
+
+
 @pytest.mark.parametrize("later", [1, 30])
 def test_leftover_segments_are_reported(
     spool: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, later: int
@@ -117,7 +136,7 @@ def test_leftover_segments_are_reported(
     shutil.copytree(tmp_path / "old", spool, dirs_exist_ok=True)
     for _ in range(2):
         mpqueue.Queue(spool).close()
-    assert caplog.text.count("Their items will not be delivered") == (later > 1)
+    assert caplog.text.count("were moved to corrupt/") == (later > 1)
 
 
 @pytest.mark.parametrize("new_epoch", [False, True])
