@@ -63,7 +63,8 @@ class Checker(Connection):
         ends, replicas = self._running.track_restarts(before.replicas, saved.seq)
         baseline = await self._examine_storage(saved, seen, ends)
         last = await self._messages.last()
-        baseline = baseline._replace(last_stored=self._last_stored)
+        times = self._identities.times_of(self._created)
+        baseline = baseline._replace(last_stored=self._last_stored, creation_times=times)
         found, receipt = await self._find_end(last, saved, seen)
         gaps = await self._find_older_gaps(last, found or NO_OFFSET, saved, seen) if last else []
         if self._source.from_backup and seen.receipt:

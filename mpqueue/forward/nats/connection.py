@@ -20,6 +20,7 @@ from mpqueue._model.offset import Offset
 from mpqueue.forward.nats import evidence, losses, retention
 from mpqueue.forward.nats.create import await_leader, create_stream, describe_missing, has_stream
 from mpqueue.forward.nats.errors import FORBIDDEN, check_leader, check_numbers
+from mpqueue.forward.nats.identity import Identities
 from mpqueue.forward.nats.messages import NO_OFFSET, Messages
 from mpqueue.forward.nats.optional import OptionalChecks
 from mpqueue.forward.nats.publisher import Publisher
@@ -27,7 +28,6 @@ from mpqueue.forward.nats.reads import parse_info
 from mpqueue.forward.nats.receipt import (
     Receipt,
     for_stream,
-    hash_created,
     hash_offset,
     hash_servers,
     hash_settings,
@@ -67,8 +67,8 @@ class Connection(BaseSink):
         self._warned: set[str] = set()
         self._stream = self._subject = ""
         self._sends_to = ""  # This differs from `_subject` while a former name is being checked.
-        self._created = 0  # The result of _identify() on the latest connection.
-        self._created_by_group: dict[str, int] = {}  # That result for each known Raft group.
+        self._identities = Identities()
+        self._created = 0  # The stream's identity on the latest connection.
         self._leader = ""  # The name and election time of the stream's leader on this connection.
         self._limits: dict[str, int] = {}
         self._rollout = Rollout(options)
@@ -126,7 +126,7 @@ class Connection(BaseSink):
         asked_at = monotonic()
         raw = await self._removals.count_subjects(self._subject)
         checked_before = bool(self._leader)
-        self._created, self._leader = self._identify(raw), leader_of(raw)
+        self._created, self._leader = self._identities.of(raw), leader_of(raw)
         found, settings = parse_info(raw), raw["config"]
         if not retention.stores_subject(settings, self._subject):
             raise SinkUnavailable(f"the subject was removed from the stream {self._stream}")
@@ -175,20 +175,6 @@ class Connection(BaseSink):
             shortages = retention.find_shortages(config, self._state, free, self._size_max[0])
             self.unverified += tuple(shortages)
 
-    def _identify(self, stream_info: Any) -> int:
-        """Return a hash of the stream's creation time, which stays the same after an election.
-
-        The server that has restored a replicated stream reports another creation time than the
-        other replicas do. Every new or restored stream gets a Raft group with a random name, so the
-        first time that was seen for a group applies to all of its servers. The group name of a
-        single replica is not random in every version of NATS.
-        """
-        created = hash_created(stream_info["created"])
-        group = (stream_info.get("cluster") or {}).get("raft_group")
-        if not group or group.startswith("S-R1"):
-            return created
-        return self._created_by_group.setdefault(group, created)
-
     def _warn_once(self, text: str) -> None:
         if text not in self._warned:
             self._warned.add(text)
@@ -219,7 +205,7 @@ class Connection(BaseSink):
         the forwarder reconnect and start a new check, which searches for gaps.
         """
         check_leader(raw := await self._request("STREAM.INFO", **arguments))
-        if self._leader and self._identify(raw) != self._created:
+        if self._leader and self._identities.of(raw) != self._created:
             raise SinkChanged(f"the stream {self._stream} was recreated")
         if self._leader and self._clustered and leader_of(raw) != self._leader:
             raise SinkUnavailable(f"the stream {self._stream} has a new leader")

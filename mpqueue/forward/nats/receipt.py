@@ -87,7 +87,7 @@ class Receipt(NamedTuple):
     reordered: int
     """Whether the newest confirmed message is an older item that was resent to fill a gap."""
     created: int
-    """A hash of the stream's creation time."""
+    """A hash of the stream's creation time, which identifies the stream (see `nats.identity`)."""
     servers: int = 0
     """The hashed server ids of the stream's leader and of up to two other replicas.
 

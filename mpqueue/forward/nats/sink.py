@@ -82,8 +82,8 @@ class NatsSubject(Checker):
         self._saved_findings = own.findings
         self._baselines = loaded | self._baselines | {self._subject: own.caught_up(source)}
         for each in (*self._baselines.values(), own):  # This subject's baseline takes precedence.
-            if created := LastStored(*each.last_stored).created:
-                self._created_by_group[each.group] = created
+            if identity := LastStored(*each.last_stored).created:
+                self._identities.add(identity, each.group, each.creation_times)
         self._background.start()
         self._run(self._connect())
 

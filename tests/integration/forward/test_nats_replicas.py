@@ -35,7 +35,7 @@ MORE = [b"6", b"7", b"8"]
 @pytest.fixture
 def replica(nats: Nats, clustered: None) -> Iterator[Nats]:
     """Provide a server on which a recreated stream appears to be a replica of the original."""
-    with mock.patch("mpqueue.forward.nats.connection.hash_created", return_value=1):
+    with mock.patch("mpqueue.forward.nats.identity.hash_created", return_value=1):
         yield nats
 
 

@@ -339,7 +339,7 @@ def test_a_batch_that_arrives_after_a_restore_does_not_hide_it(
     nats: Nats, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, consumed: bool
 ) -> None:
     """The stream has only the queue's subject, so it has no restore marker."""
-    from mpqueue.forward.nats import connection, fast_batch, sink
+    from mpqueue.forward.nats import fast_batch, identity, sink
 
     async def restore_and_send(self: Any, batch: Any) -> int:
         if restores:
@@ -351,7 +351,7 @@ def test_a_batch_that_arrives_after_a_restore_does_not_hide_it(
         return await verify(*arguments)
 
     # Recent servers give a restored snapshot a new creation time, but not restored files.
-    monkeypatch.setattr(connection, "hash_created", lambda text: 1)
+    monkeypatch.setattr(identity, "hash_created", lambda text: 1)
     q, items = open_queue(retain=3600), [b"%d" % number for number in range(12)]
     stream = {"name": "mpq", "subjects": [f"mpq.spool.{q.uuid}"], "allow_batched": True}
     nats.call(lambda js: js._api_request("$JS.API.STREAM.CREATE.mpq", json.dumps(stream).encode()))

@@ -3,6 +3,7 @@
 A single server imitates a cluster, and the clock advances only when the stream is described.
 """
 
+import re
 from functools import partial
 from typing import Any
 from unittest import mock
@@ -32,6 +33,7 @@ class Follower:
     step_s = period_s = 0.25  # The duration of a request, and the interval between contacts.
     group = "first"
     elected: str | None = None
+    created = ""  # If set, the creation time that the stream's leader reports.
 
 
 @pytest.fixture
@@ -47,6 +49,7 @@ def follower(nats: Nats, clustered: None, monkeypatch: pytest.MonkeyPatch) -> Fo
             response["cluster"]["replicas"] = [{"name": "follower", **state}]
             response["cluster"]["raft_group"] = peer.group
             response["cluster"]["leader_since"] = peer.elected
+            response["created"] = peer.created or response["created"]
             sink._running._replies["follower"] = "id", "2.15.0"
         return response
 
@@ -281,12 +284,29 @@ def test_reused_sequence_numbers_do_not_hide_a_loss_after_an_election(
         await js.purge_stream("mpq")
 
     # A cluster keeps the stream's creation time when the replicas lose their files.
-    monkeypatch.setattr("mpqueue.forward.nats.connection.hash_created", lambda text: 1)
+    monkeypatch.setattr("mpqueue.forward.nats.identity.hash_created", lambda text: 1)
     follower.elected = "2026-01-01T00:00:00Z"
     run()
     nats.call(rebuild)
     follower.elected = "2026-01-02T00:00:00Z"
     assert "may have been restored" in run(code=7)
+
+
+@pytest.mark.parametrize("prefix", ["S-R3F", "S-R1F"])
+def test_a_stream_is_new_only_if_its_creation_time_and_its_group_are(
+    nats: Nats, follower: Follower, run: Any, prefix: str
+) -> None:
+    def count_resent(second: int, group: str) -> int:
+        follower.created, follower.group = f"2026-01-01T00:00:0{second}Z", f"{prefix}-{group}"
+        text = run()
+        nats.call(lambda js: js.purge_stream("mpq"))
+        run()
+        return int(re.findall(r"(\d+) resent", text)[-1])
+
+    count_resent(1, "a")
+    assert count_resent(2, "a") == (5 if prefix == "S-R1F" else 0)  # Another server is elected.
+    assert count_resent(2, "b") == 0  # The stream is scaled down and up.
+    assert count_resent(3, "c") == 5
 
 
 @pytest.mark.each_value
