@@ -144,7 +144,8 @@ class Baseline(NamedTuple):
     newest_consumer: float = 0
     unused: Any = 0  # Earlier versions saved another value at this position.
     last_stored: Sequence[Any] = ()  # The fields of a `rollback.LastStored`.
-    creation_times: Sequence[int] = ()  # The stream's, as hashes. See `nats.identity`.
+    # The hashes of the creation times that the stream's servers have reported. See `nats.identity`.
+    creation_times: Sequence[int] = ()
 
     @property
     def findings(self) -> dict[str, Any]:
