@@ -33,12 +33,7 @@ IO_ERRORS, FAILURES = ("sample" if FULL else "quick", 3_000) if PROOF else ("msy
 BIT_STRIDE, FLIPS = (2_000, 50_000) if PROOF and FULL else (8_000, 10_000)
 FILE_FAULTS = 300 if PROOF else 50
 
-pytestmark = [
-    pytest.mark.exhaustive,
-    pytest.mark.essential,
-    pytest.mark.crash,
-    pytest.mark.timeout(1800),
-]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.crash, pytest.mark.timeout(1800)]
 
 
 @pytest.fixture
@@ -61,6 +56,7 @@ def test_quarantined_items_survive_a_power_cut_during_recovery(built: Path) -> N
     assert _count(r"(\d+) intact items quarantined", run(built / "power", 164, 1, 20)) > 0
 
 
+@pytest.mark.essential
 def test_power_cuts_preserve_durable_items_and_acks(built: Path) -> None:
     out = run(built / "power", 1, POWER_SEEDS, 20)
     assert _count(r"(\d+) crash states", out) >= POWER_STATES
@@ -139,6 +135,7 @@ def test_corruption_causes_no_invalid_memory_access(built: Path) -> None:
     assert _count(r"(\d+) bits flipped", out) >= 4_000
 
 
+@pytest.mark.essential
 @pytest.mark.skipif(not PROOF, reason="tests of the instruments themselves: .ci/run proof")
 def test_seeded_bugs_are_caught(built: Path) -> None:
     sample = ("--sample", SAMPLE) if SAMPLE else ()
